@@ -11,6 +11,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::label::{OTHER, cut};
+use crate::recent::Recent;
 use crate::series::{Counter, Gauge, Histogram, Unit};
 use crate::summary::Summaries;
 use crate::text::{Format, Page};
@@ -49,6 +50,7 @@ pub struct Description {
     pub(crate) labels: &'static [&'static str],
     pub(crate) unit: Unit,
     pub(crate) whole: Option<Whole>,
+    pub(crate) is_precise: bool,
     series_max: usize,
     kafka: Option<&'static str>,
 }
@@ -57,7 +59,16 @@ impl Description {
     /// A family without labels, shown as recorded.
     #[must_use]
     pub const fn new(name: &'static str, help: &'static str) -> Self {
-        Self { name, help, labels: &[], unit: Unit::One, whole: None, series_max: SERIES_MAX, kafka: None }
+        Self {
+            name,
+            help,
+            labels: &[],
+            unit: Unit::One,
+            whole: None,
+            is_precise: false,
+            series_max: SERIES_MAX,
+            kafka: None,
+        }
     }
 
     /// With these label names, in this order.
@@ -78,6 +89,14 @@ impl Description {
     #[must_use]
     pub const fn whole(mut self, whole: Whole) -> Self {
         self.whole = Some(whole);
+        self
+    }
+
+    /// Of histograms: their quantiles are right to 1 % up to the highest bound, whatever the buckets. For series that are recorded in a few
+    /// thousand times a second at most: all shards take one lock for it.
+    #[must_use]
+    pub const fn precise(mut self) -> Self {
+        self.is_precise = true;
         self
     }
 
@@ -247,16 +266,18 @@ impl Histograms {
     /// The histogram with these label values.
     #[must_use]
     pub fn with(&self, values: &[&str]) -> Histogram {
-        let bounds = self.0.bounds;
-        self.0.find(values, || Histogram::new(bounds))
+        self.0.find(values, || self.empty())
+    }
+
+    fn empty(&self) -> Histogram {
+        Histogram::new(self.0.bounds, self.0.description.is_precise.then(Recent::new))
     }
 
     /// Ends a series as [`Counters::fold`] does.
     pub fn fold(&self, values: &[&str], histogram: Histogram) -> Result<(), Histogram> {
         let holders = || Arc::strong_count(&histogram.0);
         let is_this = |held: &Histogram| Arc::ptr_eq(&held.0, &histogram.0);
-        let new = || Histogram::new(self.0.bounds);
-        let done = self.0.fold(values, is_this, holders, new, |other| other.absorb(&histogram));
+        let done = self.0.fold(values, is_this, holders, || self.empty(), |other| other.absorb(&histogram));
         if done { Ok(()) } else { Err(histogram) }
     }
 }

@@ -5,11 +5,13 @@
 //! each other.
 
 use std::fmt::{self, Write};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use aligned::{A64, Aligned};
+
+use crate::recent::Recent;
 
 /// What one recorded unit is worth in the scrape. Everything is recorded in whole numbers; Prometheus wants base units.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -130,6 +132,8 @@ pub(crate) struct Buckets {
     /// [`PARTS`] of each bucket, then what lies above the highest bound.
     counts: Box<[AtomicU64]>,
     sum: AtomicU64,
+    /// Of a precise series.
+    recent: Option<Box<Mutex<Recent>>>,
 }
 
 /// What a histogram held at one moment.
@@ -158,9 +162,10 @@ fn lower_bound(bounds: &[u64], bucket: usize) -> u64 {
 }
 
 impl Histogram {
-    pub(crate) fn new(bounds: &'static [u64]) -> Self {
+    pub(crate) fn new(bounds: &'static [u64], recent: Option<Recent>) -> Self {
+        let recent = recent.map(|recent| Box::new(Mutex::new(recent)));
         let counts = (0..=bounds.len() * PARTS).map(|_| AtomicU64::new(0)).collect();
-        Self(Arc::new(Aligned(Buckets { bounds, counts, sum: AtomicU64::new(0) })))
+        Self(Arc::new(Aligned(Buckets { bounds, counts, sum: AtomicU64::new(0), recent })))
     }
 
     /// Records one observation.
@@ -174,6 +179,9 @@ impl Histogram {
         });
         self.0.counts[bucket * PARTS + part].fetch_add(1, Ordering::Relaxed);
         self.0.sum.fetch_add(value, Ordering::Relaxed);
+        if let Some((mut recent, highest)) = self.recent().zip(bounds.last()) {
+            recent.record(value.min(*highest));
+        }
     }
 
     /// Records how long something took, in a histogram of microseconds.
@@ -191,6 +199,10 @@ impl Histogram {
     #[must_use]
     pub fn sum(&self) -> u64 {
         self.0.sum.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn recent(&self) -> Option<MutexGuard<'_, Recent>> {
+        Some(self.0.recent.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
@@ -213,6 +225,9 @@ impl Histogram {
             }
         }
         self.0.sum.fetch_add(other.sum(), Ordering::Relaxed);
+        if let Some((mut mine, theirs)) = self.recent().zip(other.recent()) {
+            mine.absorb(&theirs);
+        }
     }
 }
 
@@ -237,7 +252,7 @@ mod tests {
 
     #[test]
     fn an_observation_on_a_bound_is_below_it() {
-        let histogram = Histogram::new(&[10, 20]);
+        let histogram = Histogram::new(&[10, 20], None);
         for value in [10, 11, 20, 21] {
             histogram.record(value);
         }
@@ -249,7 +264,7 @@ mod tests {
     fn every_value_lies_in_the_part_that_ends_next() {
         const BOUNDS: &[u64] = &[1, 3, 100, 1_000];
         for value in 0..=1_000 {
-            let histogram = Histogram::new(BOUNDS);
+            let histogram = Histogram::new(BOUNDS, None);
             histogram.record(value);
             let part = histogram.snapshot().cumulative.iter().position(|count| *count == 1).unwrap();
             assert!(value <= end_of(BOUNDS, part), "{value}");

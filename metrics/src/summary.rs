@@ -1,18 +1,20 @@
 //! Quantiles of the last minutes, as Kafka shows its times: made from a family of histograms, beside it.
 //!
 //! Recording is the histogram's alone. [`Registry::turn`](crate::Registry::turn) notes every so often where the histograms stand; a scrape
-//! shows the quantiles of what came since the oldest note, so two scrapers see the same and neither resets anything.
+//! shows the quantiles of what came since the oldest note, so two scrapers see the same and neither resets anything. Precise series need no
+//! notes: they keep what is `recent` themselves.
 //!
 //! Invariant: at most [`TURNS_KEPT`] notes are held, each as large as a scrape of the histograms.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use crate::recent::SAMPLE_TURNS;
 use crate::registry::{Description, Histograms, Portion, Values};
 use crate::series::{Cell, Histogram, PARTS, Snapshot, end_of};
 
 /// With a turn every 30 seconds a scrape looks back over five minutes.
-pub const TURNS_KEPT: usize = 10;
+pub const TURNS_KEPT: usize = 2 * SAMPLE_TURNS;
 
 /// As Kafka's exporter writes them, with their share.
 pub(crate) const QUANTILES: [(&str, f64); 6] =
@@ -20,6 +22,9 @@ pub(crate) const QUANTILES: [(&str, f64); 6] =
 
 /// Histograms that are read and written at once: each has some two hundred counts, and a line for each bucket.
 pub(crate) const HISTOGRAMS_AT_ONCE: usize = 50;
+
+/// The same for precise ones, which have twenty times as many counts.
+const PRECISE_AT_ONCE: usize = 10;
 
 /// Where a histogram stood. A series that ended may have a successor with the same label values, which begins at nothing.
 type Note = (Weak<Cell>, Snapshot);
@@ -45,10 +50,17 @@ impl Summaries {
 
     /// Notes where the histograms stand.
     pub(crate) fn turn(&self) {
+        let turn = |histogram: &Histogram| match histogram.recent() {
+            Some(mut recent) => {
+                recent.turn();
+                None
+            }
+            None => Some(note(histogram)),
+        };
         let (mut now, mut last) = (BTreeMap::new(), None);
         loop {
-            let (portion, next) = self.of.0.portion(last.as_ref(), HISTOGRAMS_AT_ONCE, note);
-            now.extend(portion);
+            let (portion, next) = self.of.0.portion(last.as_ref(), HISTOGRAMS_AT_ONCE, turn);
+            now.extend(portion.into_iter().filter_map(|(values, note)| Some((values, note?))));
             if next.is_none() {
                 break;
             }
@@ -63,6 +75,20 @@ impl Summaries {
 
     /// The next series behind `after`.
     pub(crate) fn portion(&self, after: Option<&Values>) -> Portion<Summary> {
+        if self.of.0.description.is_precise { self.of_samples(after) } else { self.of_buckets(after) }
+    }
+
+    fn of_samples(&self, after: Option<&Values>) -> Portion<Summary> {
+        let copy = |histogram: &Histogram| (histogram.snapshot(), histogram.recent().as_deref().cloned());
+        let (portion, last) = self.of.0.portion(after, PRECISE_AT_ONCE, copy);
+        let shares = QUANTILES.map(|(_, share)| share);
+        let summaries = portion
+            .into_iter()
+            .map(|(values, (all, recent))| (values, (all, recent.and_then(|recent| recent.quantiles(shares)))));
+        (summaries.collect(), last)
+    }
+
+    fn of_buckets(&self, after: Option<&Values>) -> Portion<Summary> {
         let notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
         let (portion, last) = self.of.0.portion(after, HISTOGRAMS_AT_ONCE, note);
         let summary = |(values, (cell, now)): (Values, Note)| {
@@ -168,6 +194,27 @@ mod tests {
             let told = quantile(&times.snapshot().cumulative, crate::STORE_MICROS, share);
             assert!(told.abs_diff(exact) * 20 < exact, "{share}: {told} for {exact}");
         }
+    }
+
+    #[test]
+    fn precise_quantiles_are_of_all_threads_outlive_their_series_and_pass() {
+        let registry = Registry::new();
+        let waits = registry.histograms(Description::new("wait", "Wait.").labels(&["client_id"]).precise(), &[250]);
+        registry.summaries(Description::new("waitms", "Wait."), &waits);
+        let record = |values: std::ops::Range<u64>| values.for_each(|value| waits.with(&["a"]).record(value));
+        std::thread::scope(|threads| {
+            threads.spawn(|| record(1..51));
+            threads.spawn(|| record(51..100));
+        });
+        waits.with(&["a"]).record(u64::MAX);
+        let has = |client: &str, quantile: &str, value: &str| {
+            shown(&registry).contains(&format!("waitms{{client_id=\"{client}\",quantile=\"{quantile}\"}} {value}\n"))
+        };
+        assert!(has("a", "0.50", "50") && has("a", "0.95", "95") && has("a", "0.999", "250"), "{}", shown(&registry));
+        waits.fold(&["a"], waits.with(&["a"])).expect("the only handle");
+        assert!(has(crate::OTHER, "0.99", "99"));
+        (0..TURNS_KEPT).for_each(|_| registry.turn());
+        assert!(has(crate::OTHER, "0.99", "NaN"));
     }
 
     #[test]

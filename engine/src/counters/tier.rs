@@ -52,10 +52,10 @@ impl ClientFamilies {
         );
         let latency =
             by_client("kafka_server_remote_fetch_latency_seconds", "Time of GETs sent to the slow store for a client.");
-        let latency = registry.histograms(latency.unit(Unit::Millionth), STORE_MICROS);
+        let latency = registry.histograms(latency.unit(Unit::Millionth).precise(), STORE_MICROS);
         let recent = by_client(
             "kafka_server_remote_fetch_recent_latency_seconds",
-            "Time of GETs sent to the slow store for a client: quantiles of the last five minutes.",
+            "Time of GETs sent to the slow store for a client: quantiles over all shards of the last 2.5 to 5 minutes, to 1 %.",
         );
         let recent = recent.kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchLatency,client-id=*,topic=*");
         registry.summaries(recent.unit(Unit::Millionth), &latency);
@@ -379,8 +379,8 @@ mod tests {
             format!("kafka_server_remote_fetch_errors_total{{{labels},error_type=\"storage_error\"}} 1"),
             format!("kafka_server_remote_fetch_cost_usd_total{{{labels}}} 0.090002"),
             format!("kafka_server_remote_fetch_latency_seconds_count{{{labels}}} 5"),
-            // In the middle of the part of a bucket that ends there.
-            format!("kafka_server_remote_fetch_recent_latency_seconds{{{labels},quantile=\"0.99\"}} 0.019994"),
+            // The largest value that is not told apart from 20 ms.
+            format!("kafka_server_remote_fetch_recent_latency_seconds{{{labels},quantile=\"0.99\"}} 0.020095"),
         ] {
             assert!(page.contains(&line), "{line} is missing in {page}");
         }
