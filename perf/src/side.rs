@@ -40,7 +40,11 @@ impl Side {
     pub(crate) fn topic_configs(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Objects => &[("remote.wal.storage.enable", "true")],
-            Self::Confirmed => &[("remote.wal.storage.enable", "true"), ("remote.wal.ack", "object")],
+            Self::Confirmed => &[
+                ("remote.wal.storage.enable", "true"),
+                ("remote.wal.ack", "object"),
+                ("remote.storage.enable", "true"),
+            ],
             Self::Bytes => &[("remote.wal.storage.enable", "false")],
             Self::Kafka => &[],
         }

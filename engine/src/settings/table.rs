@@ -276,6 +276,13 @@ pub static BROKER: &[Setting] = &[
         "Whether topics of one replica may have `remote.wal.ack=object` on a bucket that lies in one zone (S3 Express, a volume).",
     ),
     row(
+        "remote.wal.object.allow.untiered",
+        Kind::Boolean,
+        "false",
+        "Whether topics may have `remote.wal.ack=object` without `remote.storage.enable`: the bucket then holds all that \
+         retention keeps of them. Set it on controllers.",
+    ),
+    row(
         "remote.wal.retention.ms",
         ms(1000, I64),
         "3600000",
@@ -508,7 +515,7 @@ pub static TOPIC: &[Setting] = &[
         "",
         "Who confirms acks=all: the in-sync replicas (the default), or the bucket, once it holds a record and all before it; then one \
          replica is enough, and any that is assigned may lead. On a topic that has records it changes once the other side holds all \
-         of them.",
+         of them. `object` needs `remote.storage.enable`.",
     ),
     row(
         "remote.wal.compression.type",

@@ -40,6 +40,8 @@ pub struct WalSettings {
     pub copies_kept: Option<Duration>,
     /// Whether a bucket in one zone may confirm topics of one replica.
     pub allow_zonal: bool,
+    /// Whether the bucket may confirm topics that no slow store relieves it of.
+    pub allow_untiered: bool,
     /// `remote.wal.object.move.after.ms`.
     pub object_move_after: Option<Duration>,
     /// What may be spent.
@@ -75,6 +77,7 @@ pub(super) fn read(values: &Values) -> Result<WalSettings, SettingsError> {
         retention: limit(values, "remote.wal.retention.ms"),
         copies_kept: copies_kept(values)?,
         allow_zonal: values.switch("remote.wal.object.allow.zonal"),
+        allow_untiered: values.switch("remote.wal.object.allow.untiered"),
         object_move_after: values.duration("remote.wal.object.move.after.ms"),
         ceiling: ceiling(values),
         prices: prices(values),

@@ -465,6 +465,7 @@ const SHARED: &[(&str, &str)] = &[
     ("remote.wal.storage.url", "s3://sakia-wal/wal"),
     ("log.remote.wal.storage.enable", "true"),
     ("remote.wal.fallback.after.ms", "400"),
+    ("remote.wal.object.allow.untiered", "true"),
     ("replica.lag.time.max.ms", "1500"),
     ("replica.fetch.wait.max.ms", "200"),
     ("replica.high.watermark.checkpoint.interval.ms", "1000"),

@@ -16,11 +16,11 @@ use sakia_protocol::messages::incremental_alter_configs::{
 };
 use tracing::info;
 
-use super::create_topics::{check_confirming, check_in_objects, check_tiered};
+use super::create_topics::{check_confirming, check_in_objects, check_relieved, check_tiered};
 use super::{ControllerApi, invalid_request, named_topic, repeated, unproposed};
 use crate::control::limits::TOPICS_PER_REQUEST_MAX;
 use crate::messages::Refusal;
-use crate::settings::{Kind, TOPIC, TopicSettings, find};
+use crate::settings::{Kind, Settings, TOPIC, TopicSettings, find};
 
 /// Kafka's numbers of what settings belong to.
 const RESOURCE_TOPIC: i8 = 2;
@@ -53,7 +53,7 @@ impl ControllerApi {
         let image = self.controller.image();
         let command = plan(&image, resource)?;
         let events = self.outcome(&command.clone().into()).map_err(|error| super::refusal(&error))?;
-        check_outcome(&self.settings.topic_defaults, &image, &command.resource, &events)?;
+        check_outcome(&self.settings, &image, &command.resource, &events)?;
         if validate_only {
             return Ok(());
         }
@@ -113,7 +113,7 @@ fn change(config: &AlterableConfig) -> Result<ConfigChange, Refusal> {
 
 /// Whether a leader can run with what would stand then. Names that are not known may be deleted only. Pure.
 fn check_outcome(
-    defaults: &TopicSettings,
+    defaults: &Settings,
     image: &Image,
     resource: &ConfigResource,
     events: &[Event],
@@ -126,7 +126,7 @@ fn check_outcome(
         }
     }
     TopicSettings::check_together(&next).map_err(invalid_config)?;
-    let settings = defaults.with(&next).map_err(|error| invalid_config(error.to_string()))?;
+    let settings = defaults.topic_defaults.with(&next).map_err(|error| invalid_config(error.to_string()))?;
     if let Some(topic) = image.topic(id).filter(|topic| settings.tier && !topic.is_tiered()) {
         check_tiered(&topic.name).map_err(invalid_config)?;
     }
@@ -145,7 +145,8 @@ fn check_outcome(
         Some(topic) => {
             check_in_objects(&topic.name).map_err(invalid_config)?;
             let assignments = topic.partitions.iter().map(|partition| &partition.replicas);
-            check_confirming(image, assignments).map_err(invalid_config)
+            check_confirming(image, assignments).map_err(invalid_config)?;
+            check_relieved(&settings, &defaults.wal).map_err(invalid_config)
         }
         None => Ok(()),
     }

@@ -26,7 +26,7 @@ use crate::confirming::{CONFIRMING_FEATURE, level_needed};
 use crate::control::limits::TOPICS_PER_REQUEST_MAX;
 use crate::control::topics::{WAL_METADATA_TOPIC, is_internal};
 use crate::messages::Refusal;
-use crate::settings::{Setting, Settings, TOPIC, TopicSettings};
+use crate::settings::{Setting, Settings, TOPIC, TopicSettings, WalSettings};
 
 /// Shortest time that a request of several topics is given.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -131,6 +131,7 @@ fn plan(
     if settings.wal_ack == WalAck::Object {
         check_in_objects(&topic.name).map_err(bad_config)?;
         check_confirming(image, assignments.iter()).map_err(bad_config)?;
+        check_relieved(&settings, &defaults.wal).map_err(bad_config)?;
     }
     Ok(Plan { command: CreateTopic { topic_id, name: topic.name.clone(), configs, assignments }, settings })
 }
@@ -180,6 +181,16 @@ pub(super) fn check_confirming<'a>(
         }
     }
     Ok(())
+}
+
+/// Rule: R18. Without the slow store nothing but retention frees objects of a topic that the bucket confirms.
+pub(super) fn check_relieved(topic: &TopicSettings, wal: &WalSettings) -> Result<(), String> {
+    if topic.tier || wal.allow_untiered {
+        return Ok(());
+    }
+    Err("remote.wal.ack=object needs remote.storage.enable=true, else the bucket holds all that retention keeps of the topic; where that \
+         is wanted, set remote.wal.object.allow.untiered=true at the controllers"
+        .to_owned())
 }
 
 fn configs(topic: &CreatableTopic) -> Result<Configs, Refusal> {

@@ -207,7 +207,7 @@ fn a_broker_without_the_slow_store_does_not_begin_where_a_topic_needs_it() {
 /// Rule: R18. Case s3-1.
 #[test]
 fn the_bucket_confirms_topics_only_where_each_broker_found_that_it_creates_atomically() {
-    let cluster = Cluster::new(9);
+    let cluster = Cluster::with(9, &[("remote.wal.object.allow.untiered", "true")]);
     let (one, two) = cluster.two_brokers();
     cluster.auto_create(&one, &["orders"]);
     let alter = || alter(&cluster, "remote.wal.ack", 0, Some("object"));
@@ -234,29 +234,57 @@ fn the_bucket_confirms_topics_only_where_each_broker_found_that_it_creates_atomi
     assert_eq!((create(2).0, alter()), (ErrorCode::None, ErrorCode::None));
 }
 
-/// Rule: R24.
-#[test]
-fn the_topic_that_tells_of_objects_cannot_be_put_into_them() {
-    let cluster = Cluster::new(10);
+/// Settings of a cluster with a slow store.
+const TIER: &[(&str, &str)] =
+    &[("remote.log.storage.system.enable", "true"), ("remote.log.storage.url", "s3://cold/tier")];
+
+/// Two brokers whose buckets are known to create atomically.
+fn two_that_confirm(cluster: &Cluster) -> (FakeBroker, FakeBroker) {
     let (one, two) = cluster.two_brokers();
     for broker in [&one, &two] {
         broker.confirming.found(Confirms::Alone);
     }
-    let name = "__remote_wal_log_metadata";
     cluster.until(|| {
-        one.seen(|seen| {
-            let confirm = seen.image.brokers.values().all(|broker| broker.features.contains_key(CONFIRMING_FEATURE));
-            confirm && seen.image.topic_named(name).is_some()
-        })
+        one.seen(|seen| seen.image.brokers.values().all(|broker| broker.features.contains_key(CONFIRMING_FEATURE)))
+            && one.knows_active(1)
+            && one.knows_active(2)
     });
+    (one, two)
+}
+
+/// Rule: R18.
+#[test]
+fn the_bucket_confirms_only_topics_that_the_slow_store_relieves_it_of() {
+    let cluster = Cluster::with(12, TIER);
+    let (one, _two) = two_that_confirm(&cluster);
+    cluster.auto_create(&one, &["orders"]);
+    let both = [("remote.wal.ack", "object"), ("remote.storage.enable", "true")];
+    let create = |configs: &[(&str, &str)]| {
+        let config =
+            |&(name, value): &(&str, &str)| CreatableTopicConfig { name: name.into(), value: Some(value.into()) };
+        let topic = CreatableTopic { configs: configs.iter().map(config).collect(), ..plain("confirmed") };
+        ErrorCode::from_wire(cluster.create(vec![topic]).topics[0].error_code)
+    };
+    let (code, why) = set(&cluster, "orders", &both[..1]);
+    assert_eq!((code, create(&both[..1])), (ErrorCode::InvalidConfig, ErrorCode::InvalidConfig));
+    assert!(why.contains("remote.storage.enable=true") && why.contains("allow.untiered"), "{why}");
+    assert_eq!((set(&cluster, "orders", &both).0, create(&both)), (ErrorCode::None, ErrorCode::None));
+}
+
+/// Rule: R24.
+#[test]
+fn the_topic_that_tells_of_objects_cannot_be_put_into_them() {
+    let cluster = Cluster::new(10);
+    let (one, _two) = two_that_confirm(&cluster);
+    let name = "__remote_wal_log_metadata";
+    cluster.until(|| one.seen(|seen| seen.image.topic_named(name).is_some()));
     let (code, why) = set(&cluster, name, &[("remote.wal.storage.enable", "true"), ("remote.wal.ack", "object")]);
     assert!(code == ErrorCode::InvalidConfig && why.contains("tells of objects"), "{why}");
 }
 
 #[test]
 fn topics_that_the_cluster_reads_from_its_disks_do_not_leave_them() {
-    let tier = [("remote.log.storage.system.enable", "true"), ("remote.log.storage.url", "s3://cold/tier")];
-    let cluster = Cluster::with(11, &tier);
+    let cluster = Cluster::with(11, TIER);
     let (one, _two) = cluster.two_brokers();
     let offsets = "__consumer_offsets";
     cluster.auto_create(&one, &[offsets, "orders"]);

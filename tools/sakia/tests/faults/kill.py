@@ -7,6 +7,7 @@ is in the logs once, at its offset and in order, as leaders and followers serve 
 meanwhile is still there; and after a clean stop both replicas hold the same bytes up to the high watermark.
 """
 
+import functools
 import os
 import random
 import signal
@@ -18,7 +19,7 @@ sys.path[:0] = [os.path.join(os.path.dirname(os.path.abspath(__file__)), os.pard
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
 from claims import run, seed_of
-from cluster import arguments, wait_for
+from cluster import Cluster, arguments, wait_for
 from history import Watcher, check_acknowledged, check_prefix, compare_replicas, read_all
 from load import Load
 from ways import has_isr
@@ -193,4 +194,6 @@ def test(cluster, claims, seed):
 
 
 if __name__ == "__main__":
-    run(test, ARGUMENTS, "kill", seed_of(ARGUMENTS))
+    # Whole logs stay on the disks, where they are compared in the end.
+    untiered = functools.partial(Cluster, overrides=["remote.wal.object.allow.untiered=true"])
+    run(test, ARGUMENTS, "kill", seed_of(ARGUMENTS), kind=untiered)

@@ -327,5 +327,6 @@ def test(cluster, claims, seed):
 
 if __name__ == "__main__":
     # Logs and objects are short-lived, so that a run of any length needs the same disk.
-    settings = [f"remote.wal.retention.ms={RETENTION_MS}", "log.retention.check.interval.ms=10000"]
+    settings = [f"remote.wal.retention.ms={RETENTION_MS}", "log.retention.check.interval.ms=10000",
+                "remote.wal.object.allow.untiered=true"]
     run(test, ARGUMENTS, "soak", seed_of(ARGUMENTS), kind=functools.partial(Cluster, overrides=settings))

@@ -20,6 +20,7 @@ COUNT = 40_000
 CONFIRMED, CONFIRMED_COUNT = "confirmed", 2_000
 PREFIX = "some/prefix"
 SETTINGS = {
+    "remote.wal.object.allow.untiered": "true",
     # Followers never get record bytes because the store is slow for a moment.
     "remote.wal.fallback.after.ms": 60_000,
     "remote.wal.retention.ms": 5_000,
