@@ -1,4 +1,4 @@
-//! CRC-32C: the `crc32c` crate, which the broker uses, against `crc-fast`. One figure decides (DEPENDENCIES): at least
+//! CRC-32C: the `crc32c` crate against `crc-fast`, which record bytes go through. One figure decides (DEPENDENCIES): at least
 //! twice as fast at the sizes of record batches in one run, or it is not taken.
 
 use std::hint::black_box;

@@ -6,7 +6,7 @@
 //! Continuity with the log is the owner shard's check.
 
 use bytes::Bytes;
-use sakia_protocol::batch::Compression;
+use sakia_protocol::batch::{Compression, crc};
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionKey};
 
 use crate::batches;
@@ -163,7 +163,7 @@ fn cut(index: usize, header: SliceHeader, bytes: &Bytes) -> Result<SliceBytes, G
 ///
 /// Cost: one CRC pass; the bytes are not copied unless they are compressed.
 pub fn check_slice(index: usize, header: SliceHeader, part: Bytes) -> Result<SliceBytes, GetError> {
-    let found = crc32c::crc32c(&part);
+    let found = crc::crc32c(&part);
     if found != header.crc32c {
         return Err(GetError::SliceChecksum { index, key: header.key, found, expected: header.crc32c });
     }

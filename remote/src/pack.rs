@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::planted::{Planted, is_planted};
-use sakia_protocol::batch::Compression;
+use sakia_protocol::batch::{Compression, crc};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionKey};
 use smallvec::{SmallVec, smallvec};
 
@@ -137,7 +137,7 @@ impl PlannedSlice {
     /// Replaces the lent bytes by what they became.
     pub(crate) fn store(&mut self, codec: Compression, bytes: Bytes) {
         self.codec = codec;
-        self.crc32c = crc32c::crc32c(&bytes);
+        self.crc32c = crc::crc32c(&bytes);
         self.length = u64::try_from(bytes.len()).expect("usize fits u64");
         self.parts = smallvec![bytes];
     }

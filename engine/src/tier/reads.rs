@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::{Class, blocking, now, spawn};
+use sakia_protocol::batch::crc;
 use sakia_protocol::ids::{PartitionKey, Uuid};
 use sakia_remote::tier::{Contents, TierSpace};
 use sakia_remote::{ObjectKey, ObjectStore, StoreError};
@@ -335,7 +336,7 @@ impl TierReads {
             return Ok(What::Contents(Rc::new(contents)));
         };
         let read = bytes.clone();
-        let is_right = blocking(move || crc32c::crc32c(&read) == crc32c).await;
+        let is_right = blocking(move || crc::crc32c(&read) == crc32c).await;
         if is_right { Ok(What::Part(bytes)) } else { Err(damaged()) }
     }
 }

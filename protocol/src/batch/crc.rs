@@ -1,4 +1,4 @@
-//! CRC-32C of concatenations, from the sums of their parts.
+//! CRC-32C of record bytes, and of concatenations from the sums of their parts.
 //!
 //! Path: from a checked batch to the sum of the slice it travels in. Pure.
 //!
@@ -6,6 +6,8 @@
 //! by x^(8·len B), plus the sum of B. The multiplication costs a few hundred nanoseconds whatever the length; the same
 //! step in the `crc32c` crate squares 32×32 matrices and costs more than a second pass over most batches. The tests
 //! compare both.
+
+use crc_fast::{CrcAlgorithm, Digest};
 
 /// The Castagnoli polynomial, lowest power in the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -17,13 +19,16 @@ const POWERS: [u32; 64] = powers();
 /// CRC-32C of `bytes`.
 #[must_use]
 pub fn crc32c(bytes: &[u8]) -> u32 {
-    crc32c::crc32c(bytes)
+    crc_fast::crc32_iscsi(bytes)
 }
 
 /// CRC-32C of `A ‖ bytes`, where `crc` is the sum of A.
 #[must_use]
 pub fn append(crc: u32, bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc, bytes)
+    // A sum is the inverted state of the division.
+    let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!crc));
+    digest.update(bytes);
+    u32::try_from(digest.finalize()).expect("the sum has 32 bits")
 }
 
 /// CRC-32C of `A ‖ B` from the sums of both and the length of B in bytes.
@@ -86,6 +91,15 @@ mod tests {
     #[test]
     fn known_sum_of_the_standard_check_string() {
         assert_eq!(crc32c(b"123456789"), 0xe306_9283);
+    }
+
+    #[test]
+    fn sums_equal_those_of_another_library_at_every_length_and_alignment() {
+        let bytes: Vec<u8> = (0..1_100u32).map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes()[0]).collect();
+        for part in (0..17).flat_map(|start| (start..bytes.len()).map(move |end| start..end)) {
+            let part = &bytes[part];
+            assert_eq!((crc32c(part), append(7, part)), (crc32c::crc32c(part), crc32c::crc32c_append(7, part)));
+        }
     }
 
     #[test]

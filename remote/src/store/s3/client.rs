@@ -28,6 +28,7 @@ use aws_smithy_http_client::Builder;
 use aws_smithy_http_client::tls::{Provider, rustls_provider::CryptoMode};
 use aws_smithy_types::base64;
 use bytes::{Bytes, BytesMut};
+use sakia_protocol::batch::crc;
 use tokio::task::JoinSet;
 use tracing::warn;
 
@@ -114,7 +115,7 @@ impl Client for S3Client {
     async fn put(&self, put: Put) -> Result<(), StoreError> {
         let length = put.length();
         let checksum = self.tells_checksum.then(|| {
-            let crc = put.parts.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part));
+            let crc = put.parts.iter().fold(0, |crc, part| crc::append(crc, part));
             base64::encode(crc.to_be_bytes())
         });
         // What is signed is hashed first, for which it has to lie in one piece.
