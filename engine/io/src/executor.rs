@@ -40,6 +40,8 @@ pub(crate) struct Core {
     driver: RefCell<Box<dyn Driver>>,
     pub(crate) operations: RefCell<Slots<OpState>>,
     ready: RefCell<Ready>,
+    /// Tasks that give way: one of them goes on in each round.
+    pub(crate) giving_way: RefCell<VecDeque<Waker>>,
     timers: RefCell<BTreeMap<(Moment, u64), Waker>>,
     next_timer: Cell<u64>,
     /// Time spent in waiting.
@@ -163,6 +165,7 @@ impl Core {
             driver: RefCell::new(driver),
             operations: RefCell::new(Slots::new()),
             ready: RefCell::new(Ready::default()),
+            giving_way: RefCell::default(),
             timers: RefCell::new(BTreeMap::new()),
             next_timer: Cell::new(0),
             idle: Cell::default(),
@@ -225,6 +228,10 @@ impl Core {
                 break;
             }
         }
+        let next = self.giving_way.borrow_mut().pop_front();
+        if let Some(next) = next {
+            next.wake();
+        }
         self.flush();
     }
 
@@ -242,7 +249,7 @@ impl Core {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        !self.ready.borrow().is_empty() || self.remote.is_filled()
+        !self.ready.borrow().is_empty() || self.remote.is_filled() || !self.giving_way.borrow().is_empty()
     }
 
     fn next_ready(&self) -> Option<Runnable> {

@@ -36,9 +36,9 @@ pub use moment::Moment;
 pub use net::{Listener, Stream};
 pub use oneshot::{Answer, Reply, oneshot};
 pub use preflight::{PreflightError, open_files_limit, preflight, write_remedy};
-pub use shard::{Progress, Shard, ShardHandle, ShardMain, ShardSpec, Spawner, Threads};
+pub use shard::{Progress, Shard, ShardHandle, ShardMain, ShardSpec, Spawner, Threads, with_bulk_threads};
 pub use signal::Signal;
-pub use task::{Class, Task, spawn, yield_now};
+pub use task::{Class, Task, give_way, spawn, yield_now};
 pub use time::{
     Elapsed, Sleep, fill_random, half_by_chance, idle_time, in_shard, now, random_bytes, random_u64, shard_name, sleep,
     sleep_until, timeout, wall_clock_ms,

@@ -10,6 +10,10 @@ pub const RUN_CLOCK_EVERY: usize = 16;
 /// With both classes ready, one background task follows this many foreground tasks.
 pub const FOREGROUND_PER_BACKGROUND: usize = 8;
 
+/// Time slice of threads for bulk work: well above the 0.7 to 3 ms of others, which therefore go first. Where all processors are busy it is
+/// about how long such a thread waits for its turn.
+pub const BULK_SLICE: Duration = Duration::from_millis(10);
+
 /// Entries of the submission ring. At the bound: what is queued is submitted first.
 pub const RING_ENTRIES: u32 = 1024;
 /// Entries of the completion ring. At the bound the kernel keeps the rest until the next look.

@@ -10,7 +10,7 @@ use crate::driver::{Driver, Wait};
 use crate::executor::Core;
 use crate::moment::Moment;
 use crate::task::{Class, Task, spawn};
-use crate::uring::{Uring, pin_to_cpu};
+use crate::uring::{Uring, pin_to_cpu, schedule_as_bulk};
 
 /// Makes a shard's main future, on the shard. The shard ends with it.
 pub type ShardMain = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Send>;
@@ -162,6 +162,18 @@ impl Spawner for Threads {
     }
 }
 
+/// Calls `start` so that the threads which it starts let shards go first where they meet on a processor: for work that is judged by its rate
+/// and not by its latency. Blocks the calling thread, so no task of a shard calls it.
+pub fn with_bulk_threads<R: Send>(start: impl FnOnce() -> R + Send) -> R {
+    let inherited = || {
+        if let Err(error) = schedule_as_bulk() {
+            tracing::info!(%error, "threads for bulk work are scheduled like all others");
+        }
+        start()
+    };
+    std::thread::scope(|scope| scope.spawn(inherited).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
 /// Memory lent to the kernel must not be unwound, and a shard that lies is worse than none.
 struct AbortOnPanic;
 
@@ -170,5 +182,23 @@ impl Drop for AbortOnPanic {
         if std::thread::panicking() {
             std::process::abort();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Field 41 of the thread's line in proc(5).
+    fn policy() -> i32 {
+        let line = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+        line.rsplit_once(") ").unwrap().1.split(' ').nth(38).unwrap().parse().unwrap()
+    }
+
+    #[test]
+    fn threads_that_are_started_for_bulk_work_are_scheduled_so_and_their_starter_is_not() {
+        let before = policy();
+        assert_eq!(with_bulk_threads(|| std::thread::spawn(policy)).join().unwrap(), libc::SCHED_BATCH);
+        assert_eq!(policy(), before);
     }
 }

@@ -7,7 +7,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use crate::executor::{Core, current};
 
@@ -86,13 +86,24 @@ fn start<T: 'static>(class: Class, future: Pin<Box<dyn Future<Output = T>>>) -> 
 
 /// Lets the other ready tasks of the shard run first.
 pub async fn yield_now() {
+    pause(Waker::wake_by_ref).await;
+}
+
+/// Between the steps of bulk work: lets the shard run its other tasks and hand their operations to the system first. Of all tasks that give
+/// way one goes on in each round, so others wait for one step however many there are; a shard with nothing else to do does not pause.
+pub async fn give_way() {
+    pause(|waker| current().giving_way.borrow_mut().push_back(waker.clone())).await;
+}
+
+/// Is pending once; `resume` sees to it that the task is woken.
+async fn pause(resume: impl Fn(&Waker)) {
     let mut yielded = false;
     std::future::poll_fn(|cx| {
         if yielded {
             return Poll::Ready(());
         }
         yielded = true;
-        cx.waker().wake_by_ref();
+        resume(cx.waker());
         Poll::Pending
     })
     .await;

@@ -78,6 +78,7 @@ mod on_tasks {
     claims!(tasks:
         tasks_run_in_the_order_they_were_spawned
         background_tasks_get_their_share
+        tasks_that_give_way_go_on_one_at_a_time_behind_the_others
         a_dropped_task_is_cancelled
         a_detached_task_runs_on
         sleeps_end_in_order_of_their_deadlines

@@ -22,8 +22,8 @@ use crate::memory::{Arena, BLOCK};
 use crate::moment::Moment;
 
 use helpers::{Finished, Helped, Inbox, Wanted};
-pub(crate) use ring::pin_to_cpu;
 use ring::{Event, Job, RawAddress, Rest, Ring, RingWait, Source};
+pub(crate) use ring::{pin_to_cpu, schedule_as_bulk};
 
 /// The clock of all shards of the process.
 static START: OnceLock<Instant> = OnceLock::new();

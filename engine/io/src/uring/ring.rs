@@ -18,7 +18,7 @@ use io_uring::types::{CancelBuilder, Fd, FsyncFlags, SubmitArgs, Timespec};
 use io_uring::{IoUring, opcode, squeue};
 
 use crate::driver::{Handle, InFlight, OpId};
-use crate::limits::{LISTEN_BACKLOG, RING_COMPLETIONS, RING_ENTRIES, SEND_PARTS_MAX};
+use crate::limits::{BULK_SLICE, LISTEN_BACKLOG, RING_COMPLETIONS, RING_ENTRIES, SEND_PARTS_MAX};
 use crate::memory::{BLOCK, BlockLease, ReadBuffer};
 
 /// Completions with this bit belong to the ring, the others carry an `OpId`.
@@ -541,6 +541,21 @@ pub(crate) fn pin_to_cpu(cpu: usize) -> io::Result<()> {
         libc::CPU_SET(cpu, &mut set);
         libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const set)
     })
+}
+
+/// The calling thread, and those that it starts, are `SCHED_BATCH` with a long slice: they take the processor from nobody when they wake,
+/// and since Linux 6.12 threads with a shorter slice take it from them. Their share of it stays.
+pub(crate) fn schedule_as_bulk() -> io::Result<()> {
+    // Safety: all fields are numbers.
+    let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
+    let failed = |result: libc::c_long| if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) };
+    // Safety: the attributes live during the call and have the size given.
+    failed(unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) })?;
+    attributes.sched_policy = libc::SCHED_BATCH.cast_unsigned();
+    attributes.sched_priority = 0;
+    attributes.sched_runtime = u64::try_from(BULK_SLICE.as_nanos()).expect("some milliseconds");
+    // Safety: as above; the kernel has written their size into them.
+    failed(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })
 }
 
 #[cfg(test)]

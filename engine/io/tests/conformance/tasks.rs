@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use sakia_io::{
-    Class, Moment, ShardSpec, Signal, blocking, fill_random, in_shard, now, oneshot, random_u64, sleep, sleep_until,
-    spawn, timeout, wall_clock_ms, yield_now,
+    Class, Moment, ShardSpec, Signal, blocking, fill_random, give_way, in_shard, now, oneshot, random_u64, sleep,
+    sleep_until, spawn, timeout, wall_clock_ms, yield_now,
 };
 
 use crate::ground::Ground;
@@ -32,6 +32,29 @@ pub async fn tasks_run_in_the_order_they_were_spawned(_ground: Ground) {
     }
     assert_eq!(results, (0..10).collect::<Vec<_>>());
     assert_eq!(*order.borrow(), (0..20).collect::<Vec<_>>());
+}
+
+pub async fn tasks_that_give_way_go_on_one_at_a_time_behind_the_others(_ground: Ground) {
+    let order = Rc::new(RefCell::new(String::new()));
+    let bulk = |name: char| {
+        let order = Rc::clone(&order);
+        spawn(Class::Foreground, async move {
+            for _ in 0..2 {
+                give_way().await;
+                order.borrow_mut().push(name);
+                // Other work that comes up during a step.
+                let order = Rc::clone(&order);
+                spawn(Class::Foreground, async move { order.borrow_mut().push('.') }).detach();
+            }
+        })
+    };
+    let [gone, tasks @ ..] = ['x', 'a', 'b', 'c'].map(bulk);
+    yield_now().await;
+    drop(gone);
+    for task in tasks {
+        task.await;
+    }
+    assert_eq!(*order.borrow(), "a.b.c.a.b.c.");
 }
 
 pub async fn background_tasks_get_their_share(_ground: Ground) {
