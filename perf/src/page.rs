@@ -54,10 +54,17 @@ fn of(lines: &[Value]) -> String {
         let newest = runs.values().next_back();
         let is_alone = !newest.is_some_and(|run| is_compared(run));
         let compared = runs.values().rfind(|run| is_alone && is_compared(run));
+        let elsewhere =
+            runs.values().rfind(|run| newest.is_some_and(|newest| is_in_memory(newest) != is_in_memory(run)));
         page += &format!("\n## {scenario}\n");
-        page.extend(newest.into_iter().chain(compared).map(|run| section(scenario, run)));
+        page.extend(newest.into_iter().chain(compared.or(elsewhere)).map(|run| section(scenario, run)));
     }
     page
+}
+
+/// Whether a run left the disk out. It is shown beside one that did not.
+fn is_in_memory(run: &[&Value]) -> bool {
+    run[0]["command"].as_str().is_some_and(|command| command.contains("--in-memory"))
 }
 
 /// Whether Apache Kafka took part in a run.

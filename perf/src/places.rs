@@ -18,6 +18,9 @@ pub(crate) struct Places {
     /// Logs of all brokers, on the disk to be measured; taken away afterwards [default: below target]
     #[arg(long, value_name = "FOLDER")]
     data: Option<PathBuf>,
+    /// Logs and bucket lie in memory (/dev/shm, Linux 6.6): shows what is left without the disk, which all processes share here
+    #[arg(long, conflicts_with = "data")]
+    pub(crate) in_memory: bool,
     /// First port; 3000 above it are used
     #[arg(long, default_value_t = 28_000, value_parser = clap::value_parser!(u16).range(1024..=60_000))]
     pub(crate) port_base: u16,
@@ -36,7 +39,8 @@ impl Places {
     }
 
     pub(crate) fn data(&self) -> PathBuf {
-        or(self.data.as_ref(), &format!("perf-{}", std::process::id()))
+        let name = format!("perf-{}", std::process::id());
+        if self.in_memory { PathBuf::from("/dev/shm").join(name) } else { or(self.data.as_ref(), &name) }
     }
 
     /// Where lines of results are kept, if they are.

@@ -4,28 +4,36 @@
 //! wait for a consumer at that leader: they have been in the bucket and on the follower by then. What the store took for its PUTs
 //! and GETs meanwhile is subtracted; what remains is ours.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use sakia_bench::cold::Amount;
+use sakia_bench::steady;
 use serde_json::json;
 
-use crate::cluster::{self, Cluster};
+use crate::cluster::Cluster;
 use crate::counts::{self, Buckets, Counts, PUT_SECONDS};
-use crate::end_to_end::{self, Pace, ReadAt};
+use crate::end_to_end::{self, Latencies, Pace, ReadAt};
 use crate::failure::Failure;
 use crate::figures::{self, Figure, Target};
 use crate::places::Places;
-use crate::producer_perf;
 use crate::results::{self, Quantiles};
 use crate::side::Side;
 use crate::usage::Meter;
 use crate::wire::{Client, Leader};
 
-const LOAD_RECORD_BYTES: u32 = 2_000;
+/// Records and objects go soon, so that a run of any length fits into memory.
+const SHORT_LIVED: &[&str] = &[
+    "--override=log.segment.bytes=67108864",
+    "--override=log.retention.bytes=134217728",
+    "--override=log.retention.check.interval.ms=2000",
+    "--override=remote.wal.retention.ms=10000",
+];
 const PROBE_BYTES: usize = 1_600;
 const PROBES_WARM_UP: usize = 20;
-/// The load runs for so long before anything counts, and at least so long after it.
+/// The load runs for so long before anything counts.
 const SETTLES: Duration = Duration::from_secs(8);
 /// Topics are created until one has the leader that is wanted.
 const TOPICS_MAX: usize = 40;
@@ -63,56 +71,53 @@ struct Reading {
 /// Runs it and prints the table.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let places = &arguments.places;
-    let libs = places.libs();
-    cluster::jars(&libs)?;
-    let cluster = Cluster::sakia(&places.sakia(), &places.data(), places.port_base, &[])?;
+    let overrides = if places.in_memory { SHORT_LIVED } else { &[] };
+    let cluster = Cluster::sakia(&places.sakia(), &places.data(), places.port_base, overrides)?;
     let mut client = cluster.client()?;
     client.create_topic("load", Side::Objects.topic_configs())?;
     let leader = client.leader_of("load")?;
     // Its records go into the same objects.
     let probe = topic_at(&mut client, leader, "probe", Side::Objects.topic_configs())?;
-    let load = (arguments.rate > 0).then(|| {
-        let seconds = u32::try_from(SETTLES.as_secs()).expect("seconds") * 3 + arguments.seconds;
-        let per_second = arguments.rate * 1_000_000 / LOAD_RECORD_BYTES;
-        let bootstrap = cluster.bootstrap();
-        thread::spawn(move || {
-            producer_perf::run(producer_perf::Load {
-                libs: &libs,
-                bootstrap,
-                topic: "load",
-                records: per_second * seconds,
-                per_second: Some(per_second),
-                record: producer_perf::Record::Letters(LOAD_RECORD_BYTES),
-                acks: "1",
-                batch_bytes: 16 << 10,
-            })
-        })
+    let stop = &AtomicBool::new(false);
+    let (measured, kept) = thread::scope(|scope| {
+        let load = (arguments.rate > 0).then(|| scope.spawn(|| steady::produce(leader, "load", arguments.rate, stop)));
+        let measured = measure(arguments, &cluster, leader, &probe);
+        stop.store(true, Ordering::Relaxed);
+        (measured, load.map(|load| load.join().expect("the producer's thread does not panic")))
     });
-    thread::sleep(SETTLES);
-    let meter = Meter::new()?;
-    let before = read(&cluster, leader, meter)?;
-    let every = Duration::from_millis(arguments.every);
-    let records =
-        usize::try_from(u64::from(arguments.seconds) * 1000 / arguments.every).expect("an hour of milliseconds");
-    let pace =
-        Pace { warm_up: PROBES_WARM_UP, records, record_bytes: PROBE_BYTES, every, acks: 1, read_at: ReadAt::Leader };
-    let latencies = end_to_end::run(leader, &probe, pace)?;
-    let after = read(&cluster, leader, meter)?;
-    let kept = load.map(|load| load.join().expect("the producer's thread does not panic")).transpose()?;
+    let ((before, latencies, after), kept) = (measured?, kept.transpose()?.map(Amount::rate_mb));
     let consumed = Quantiles::of(&latencies.consumed);
     let rows = rows(consumed, &before, &after);
     let mean_above = mean_above_store(&latencies.consumed, &counts::difference(&before.counts, &after.counts));
-    print(arguments, &rows, consumed, kept.map(|report| report.records_per_second));
+    print(arguments, &rows, consumed, kept);
     println!("on average {mean_above:.2} ms above the store's PUT and GET");
     let found = json!({
         "cluster": cluster.remarks,
         "seconds": arguments.seconds,
         "rate_mb": arguments.rate,
+        "kept_mb": kept,
         "end_to_end_ms": { "p50": consumed.p50_ms, "p99": consumed.p99_ms },
         "mean_above_store_ms": mean_above,
         "figures": figures::to_json(&rows),
     });
     results::keep(places, "e2e", found)
+}
+
+/// Times single records once the load has settled, between two readings.
+fn measure(
+    arguments: &Arguments,
+    cluster: &Cluster,
+    leader: Leader,
+    probe: &str,
+) -> Result<(Reading, Latencies, Reading), Failure> {
+    thread::sleep(SETTLES);
+    let meter = Meter::new()?;
+    let every = Duration::from_millis(arguments.every);
+    let records =
+        usize::try_from(u64::from(arguments.seconds) * 1000 / arguments.every).expect("an hour of milliseconds");
+    let pace =
+        Pace { warm_up: PROBES_WARM_UP, records, record_bytes: PROBE_BYTES, every, acks: 1, read_at: ReadAt::Leader };
+    Ok((read(cluster, leader, meter)?, end_to_end::run(leader, probe, pace)?, read(cluster, leader, meter)?))
 }
 
 /// Creates a topic that this broker leads, and gives its name.
@@ -190,7 +195,7 @@ fn print(arguments: &Arguments, rows: &[Figure], consumed: Quantiles, kept: Opti
         arguments.seconds, arguments.every
     );
     if let Some(kept) = kept {
-        println!("beside {:.1} of {} MB/s with acks=1", kept * f64::from(LOAD_RECORD_BYTES) / 1e6, arguments.rate);
+        println!("beside {kept:.1} of {} MB/s with acks=1", arguments.rate);
     }
     println!("end to end p50 {:.2} ms, p99 {:.2} ms", consumed.p50_ms, consumed.p99_ms);
     figures::print(rows);

@@ -24,7 +24,7 @@ use crate::end_to_end::{self, Pace, ReadAt};
 use crate::failure::Failure;
 use crate::figures::{self, Figure, Target};
 use crate::places::Places;
-use crate::process::let_thread_yield;
+use crate::process::{let_thread_yield, output_of};
 use crate::producer_perf;
 use crate::results::{self, Quantiles};
 use crate::table::median;
@@ -220,10 +220,13 @@ fn turns(
         read_at: ReadAt::Leader,
     };
     let (mut turns, mut rates) = (Vec::new(), Vec::new());
-    for turn in 0..=arguments.turns * 2 {
-        let topic = topic_at(client, leader, &format!("hot-{turn}"), HOT)?;
+    // All turns meet the same cluster, and a disk that has nothing left to write.
+    let hot = (0..=arguments.turns * 2).map(|turn| topic_at(client, leader, &format!("hot-{turn}"), HOT));
+    let hot = hot.collect::<Result<Vec<_>, _>>()?;
+    output_of(&["sync".to_owned()], LEAVES_WITHIN)?;
+    for (turn, topic) in hot.iter().enumerate() {
         let readers = if turn % 2 == 0 { 0 } else { COLD_READERS };
-        let (latencies, read) = beside(readers, leader, topics, || end_to_end::run(leader, &topic, pace))?;
+        let (latencies, read) = beside(readers, leader, topics, || end_to_end::run(leader, topic, pace))?;
         turns.push(Quantiles::of(&latencies.consumed).p99_ms);
         rates.extend((readers > 0).then_some(read.rate_mb()));
     }

@@ -103,30 +103,43 @@ struct Sent {
 }
 
 fn produce(producer: &mut Client, topic: &str, pace: Pace, total: usize) -> Result<Vec<Sent>, Failure> {
-    let value: Vec<u8> = (0..pace.record_bytes).map(|n| b'a' + u8::try_from(n % 23).expect("below 23")).collect();
+    let value = letters(pace.record_bytes);
     let mut sent = Vec::with_capacity(total);
     let begin = Instant::now();
     for number in 0..total {
         let due = begin + pace.every * u32::try_from(number).expect("few records");
         thread::sleep(due.saturating_duration_since(Instant::now()));
-        let request = request_of(topic, &value, pace.acks);
+        let request = request_of(topic, &[&value], pace.acks);
         let at = Instant::now();
-        let response = producer.ask(&request)?;
+        let base = send(producer, &request)?;
         let acknowledged = Instant::now();
-        let answer = response.responses.first().and_then(|topic| topic.partition_responses.first());
-        let (error, base) = answer.map_or((-1, -1), |row| (row.error_code, row.base_offset));
-        if error != 0 || usize::try_from(base) != Ok(number) {
-            return Err(Failure::new(format!("record {number} got offset {base}, error {error}")));
+        if usize::try_from(base) != Ok(number) {
+            return Err(Failure::new(format!("record {number} got offset {base}")));
         }
         sent.push(Sent { at, acknowledged });
     }
     Ok(sent)
 }
 
-fn request_of(topic: &str, value: &[u8], acks: i16) -> ProduceRequest {
+/// Sends one batch, and gives its offset.
+pub(crate) fn send(producer: &mut Client, request: &ProduceRequest) -> Result<i64, Failure> {
+    let response = producer.ask(request)?;
+    match response.responses.first().and_then(|topic| topic.partition_responses.first()) {
+        Some(row) if row.error_code == 0 => Ok(row.base_offset),
+        row => Err(Failure::new(format!("a batch was refused with error {}", row.map_or(-1, |row| row.error_code)))),
+    }
+}
+
+pub(crate) fn letters(len: usize) -> Vec<u8> {
+    (b'a'..=b'w').cycle().take(len).collect()
+}
+
+pub(crate) fn request_of(topic: &str, values: &[&[u8]], acks: i16) -> ProduceRequest {
     let timestamp_ms = wall_clock_ms();
     let mut batch = BatchBuilder::new(Compression::None);
-    batch.push(NewRecord { timestamp_ms, value: Some(value), ..Default::default() });
+    for value in values {
+        batch.push(NewRecord { timestamp_ms, value: Some(value), ..Default::default() });
+    }
     let records: Bytes = batch.build().bytes().clone();
     let partition = PartitionProduceData { index: 0, records: Some(records) };
     let topic = TopicProduceData { name: topic.to_owned(), partition_data: vec![partition], ..Default::default() };
