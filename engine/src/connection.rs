@@ -21,14 +21,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Class, Elapsed, Moment, Signal, Stream, now, spawn, timeout};
+use sakia_io::{Class, Elapsed, Moment, Signal, Stream, give_way, now, spawn, timeout};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::Reader;
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader};
 
 use crate::counters::replicas::Waits;
-use crate::limits::{LAST_ANSWERS_WAIT, REQUESTS_IN_FLIGHT_MAX, SEND_STALL_MAX, SEND_STEP_BYTES};
+use crate::limits::{COLD_SEND_STEP_BYTES, LAST_ANSWERS_WAIT, REQUESTS_IN_FLIGHT_MAX, SEND_STALL_MAX, SEND_STEP_BYTES};
 use crate::queue::Queue;
 use crate::replication::fetch_table::FetchTable;
 use crate::room::Held;
@@ -110,18 +110,27 @@ pub enum Response {
     /// A whole frame (with its length), in pieces.
     Pieces(Vec<Bytes>),
     /// The same, with the room that its bytes take until they are sent.
-    Roomy(Vec<Bytes>, Held),
+    Roomy(Vec<Bytes>, Held, Heat),
     /// Nothing: the request asked for no answer.
     Silent,
     /// Nothing any more: the connection is closed, with this reason in the log.
     Close(String),
 }
 
+/// What the reader of some records cares for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Heat {
+    /// They are new: how soon they come.
+    Hot,
+    /// They are from the slow store: how many come. They are sent in small steps, and all other work of the shard goes between.
+    Cold,
+}
+
 impl Response {
     /// Bytes that are sent.
     fn length(&self) -> usize {
         match self {
-            Self::Pieces(pieces) | Self::Roomy(pieces, _) => pieces.iter().map(Bytes::len).sum(),
+            Self::Pieces(pieces) | Self::Roomy(pieces, ..) => pieces.iter().map(Bytes::len).sum(),
             Self::Silent | Self::Close(_) => 0,
         }
     }
@@ -309,13 +318,15 @@ async fn write_answers(
                 }
                 answers.taken.set(now());
             }
-            Response::Roomy(pieces, held) => match send_in_steps(&stream, pieces, &held, idle_max, &answers).await {
-                Sent::Whole => {}
-                Sent::Failed => return None,
-                Sent::Stalled(stalled) => {
-                    return Some(format!("it took nothing of its answer for {} s", stalled.as_secs()));
+            Response::Roomy(pieces, held, heat) => {
+                match send_in_steps(&stream, (pieces, heat), &held, idle_max, &answers).await {
+                    Sent::Whole => {}
+                    Sent::Failed => return None,
+                    Sent::Stalled(stalled) => {
+                        return Some(format!("it took nothing of its answer for {} s", stalled.as_secs()));
+                    }
                 }
-            },
+            }
             Response::Silent => {}
             Response::Close(reason) => return Some(reason),
         }
@@ -348,12 +359,16 @@ enum Sent {
 /// for that room. A send that is given up leaves the connection of no use; it is closed.
 async fn send_in_steps(
     stream: &Stream,
-    pieces: Vec<Bytes>,
+    (pieces, heat): (Vec<Bytes>, Heat),
     held: &Held,
     idle_max: Duration,
     answers: &Answers,
 ) -> Sent {
-    for step in steps(pieces) {
+    let step_bytes = if heat == Heat::Cold { COLD_SEND_STEP_BYTES } else { SEND_STEP_BYTES };
+    for step in steps(pieces, step_bytes) {
+        if heat == Heat::Cold {
+            give_way().await;
+        }
         let mut sending = pin!(stream.send_all(step));
         let begun = now();
         let sent = loop {
@@ -375,13 +390,13 @@ async fn send_in_steps(
     Sent::Whole
 }
 
-/// The pieces, cut and gathered to steps of at most `SEND_STEP_BYTES`.
-fn steps(pieces: Vec<Bytes>) -> impl Iterator<Item = Vec<Bytes>> {
+/// The pieces, cut and gathered to steps of at most `step_bytes`.
+fn steps(pieces: Vec<Bytes>, step_bytes: usize) -> impl Iterator<Item = Vec<Bytes>> {
     let mut pieces = pieces.into_iter();
     let mut rest = Bytes::new();
     std::iter::from_fn(move || {
         let mut step = Vec::new();
-        let mut room = SEND_STEP_BYTES;
+        let mut room = step_bytes;
         while room > 0 {
             if rest.is_empty() {
                 let Some(piece) = pieces.next() else { break };
@@ -410,7 +425,7 @@ mod tests {
 
     impl Dispatch for Large {
         fn start(self: Rc<Self>, _request: Request) -> LocalFuture<LocalFuture<Response>> {
-            let response = Response::Roomy(vec![Bytes::from(vec![7; self.0])], Room::new(self.0).beyond());
+            let response = Response::Roomy(vec![Bytes::from(vec![7; self.0])], Room::new(self.0).beyond(), Heat::Hot);
             let answer: LocalFuture<Response> = Box::pin(std::future::ready(response));
             Box::pin(std::future::ready(answer))
         }
@@ -456,7 +471,7 @@ mod tests {
         let large: Vec<u8> = (0..3 * SEND_STEP_BYTES + 5).map(|n| u8::try_from(n % 251).unwrap()).collect();
         let pieces = vec![Bytes::from_static(b"head"), Bytes::new(), Bytes::from(large), Bytes::from_static(b"tail")];
         let whole = pieces.concat();
-        let steps: Vec<Vec<u8>> = steps(pieces).map(|step| step.concat()).collect();
+        let steps: Vec<Vec<u8>> = steps(pieces, SEND_STEP_BYTES).map(|step| step.concat()).collect();
         assert!(steps.iter().all(|step| (1..=SEND_STEP_BYTES).contains(&step.len())));
         assert_eq!(steps.len(), 4);
         assert_eq!(steps.concat(), whole);

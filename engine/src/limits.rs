@@ -80,6 +80,9 @@ pub const COLD_READS_MAX: usize = 8;
 /// Bytes of an answer to a consumer that are handed to its socket at once.
 pub const SEND_STEP_BYTES: usize = 256 << 10;
 
+/// The same for old records. The shard does nothing else while the kernel copies them, so new records wait this long at each of their hops.
+pub const COLD_SEND_STEP_BYTES: usize = 64 << 10;
+
 /// A client that does not take one such step for this long is closed when others wait for the room it holds. Without
 /// others it has `connections.max.idle.ms`, as in Kafka: a consumer may be busy with what it has.
 pub const SEND_STALL_MAX: Duration = Duration::from_secs(30);

@@ -18,6 +18,7 @@ use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
 use sakia_protocol::fetch_response::AbortedTransaction;
+use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, PartitionKey, Uuid,
 };
@@ -180,6 +181,8 @@ pub struct ConsumerReader {
     pub rack: Option<Arc<str>>,
     /// Its `client.id`, where there is a slow store: reads of that are charged to it.
     pub client_id: Option<Arc<str>>,
+    /// Its `isolation.level`.
+    pub isolation: Isolation,
 }
 
 /// A follower's fetch, as far as it concerns all its partitions.
@@ -227,6 +230,8 @@ pub struct ReadResult {
     pub error: ErrorCode,
     /// High watermark.
     pub high_watermark: Option<Offset>,
+    /// Last stable offset.
+    pub last_stable: Option<Offset>,
     /// First offset of the log.
     pub log_start: Option<Offset>,
     /// Where the follower's log leaves the leader's: (epoch, its end).
@@ -249,6 +254,8 @@ pub struct ReadResult {
     pub again_at: Option<Duration>,
     /// Records are on their way from the slow store, or from objects that a leader began without.
     pub awaits_tier: bool,
+    /// Its records are from the slow store.
+    pub is_from_tier: bool,
     /// Answer at once, whatever the reader would wait for.
     pub is_urgent: bool,
 }
@@ -273,6 +280,7 @@ impl ReadResult {
             row,
             error,
             high_watermark: None,
+            last_stable: None,
             log_start: None,
             diverging: None,
             leader: None,
@@ -284,6 +292,7 @@ impl ReadResult {
             is_withheld: false,
             again_at: None,
             awaits_tier: false,
+            is_from_tier: false,
             is_urgent: false,
         }
     }
@@ -311,7 +320,7 @@ pub struct TierSearch {
 #[derive(Clone, Debug)]
 pub enum Question {
     /// ListOffsets: a timestamp, or Kafka's negative special values.
-    OffsetFor { timestamp: i64, search: TierSearch },
+    OffsetFor { timestamp: i64, isolation: Isolation, search: TierSearch },
     /// ListOffsets of a replica for the latest: the stored end, not what is committed.
     End,
     /// OffsetForLeaderEpoch.

@@ -22,7 +22,7 @@ use sakia_protocol::ids::TopicId;
 use sakia_protocol::topic_ref::TopicRef;
 
 use super::{name_and_id, partition_meant, replica_fetch, topic_meant};
-use crate::connection::{LocalFuture, Request, Response};
+use crate::connection::{Heat, LocalFuture, Request, Response};
 use crate::counters::replicas::Waits;
 use crate::limits::{FETCH_BYTES_MAX, FETCH_SHARE_MIN, FETCH_WAIT_MAX};
 use crate::log::AtLeastOne;
@@ -132,7 +132,8 @@ fn take_apart(shard: &Shard, view: &FetchView, fetching: &mut Fetching) {
 async fn consumer(shard: Rc<Shard>, request: Request, mut fetching: Fetching, rack: Option<Arc<str>>) -> Response {
     // Only reads of the slow store are charged to somebody.
     let client_id = shard.tier.as_ref().and(request.client_id.as_deref()).map(Arc::from);
-    let reader = Reader::Consumer(ConsumerReader { session: request.session, rack, client_id });
+    let reader =
+        Reader::Consumer(ConsumerReader { session: request.session, rack, client_id, isolation: fetching.isolation });
     let mut needs_tier = false;
     let asked = fetching.bytes_max;
     let wanted = fetching.reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(asked);
@@ -167,8 +168,9 @@ async fn consumer(shard: Rc<Shard>, request: Request, mut fetching: Fetching, ra
         // With less room than it asked for, waiting would not bring it to its minimum.
         let is_all = is_short || (needs_tier && !awaits_tier);
         if expired || failed || bytes >= fetching.bytes_min || (is_all && bytes > 0) {
+            let heat = if results.iter().any(|row| row.is_from_tier) { Heat::Cold } else { Heat::Hot };
             return match write(&shard, &request, &fetching, results, None) {
-                Response::Pieces(pieces) => Response::Roomy(pieces, room),
+                Response::Pieces(pieces) => Response::Roomy(pieces, room, heat),
                 other => other,
             };
         }
@@ -298,7 +300,7 @@ fn write_rows(
                 index: *index,
                 error_code: result.error.code(),
                 high_watermark: result.high_watermark,
-                last_stable_offset: result.high_watermark,
+                last_stable_offset: result.last_stable,
                 log_start_offset: result.log_start,
                 aborted_transactions: (fetching.isolation == Isolation::ReadCommitted).then_some(&result.aborted),
                 preferred_read_replica: result.preferred_replica,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sakia_io::{Class, spawn};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, PartitionKey};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LARGEST, LATEST, LATEST_TIERED};
 use sakia_protocol::messages::list_offsets::{
@@ -39,6 +40,7 @@ pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
     let asked = Asked {
         version: request.api_version,
         replica: BrokerId::from_wire(body.replica_id),
+        isolation: if body.isolation_level == 1 { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
         search: TierSearch {
             within: said.unwrap_or(shard.settings.tier.search_max),
             client_id: shard.tier.as_ref().and_then(|_| request.client_id.clone()),
@@ -91,6 +93,7 @@ where
 struct Asked {
     version: i16,
     replica: Option<BrokerId>,
+    isolation: Isolation,
     search: TierSearch,
 }
 
@@ -110,7 +113,7 @@ async fn row(
     let question = match wanted.timestamp {
         // The latest offset of a replica is the end of the log, whatever is committed.
         LATEST if asked.replica.is_some() => Question::End,
-        timestamp => Question::OffsetFor { timestamp, search: asked.search },
+        timestamp => Question::OffsetFor { timestamp, isolation: asked.isolation, search: asked.search },
     };
     let epoch = LeaderEpoch::from_wire(wanted.current_leader_epoch);
     match shard.ask(key, epoch, question).await {

@@ -8,7 +8,7 @@
 //!
 //! Invariant: at most `PRODUCER_IDS_MAX` producers, at most five batches each, oldest first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_protocol::batch::{BatchHeader, BatchProducer};
 use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
@@ -128,6 +128,8 @@ const SEQUENCES: i64 = 1 << 31;
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Producers {
     entries: BTreeMap<ProducerId, Producer>,
+    /// Where their open transactions begin: each fetch asks for the first.
+    open: BTreeSet<Offset>,
 }
 
 impl Producers {
@@ -192,7 +194,7 @@ impl Producers {
         });
         entry.last_timestamp_ms = batch.max_timestamp_ms;
         if batch.attributes.is_transactional() {
-            entry.open_transaction.get_or_insert(batch.base_offset);
+            self.open.insert(*entry.open_transaction.get_or_insert(batch.base_offset));
         }
     }
 
@@ -200,7 +202,9 @@ impl Producers {
         self.make_room(producer.id);
         let entry = self.entries.entry(producer.id).or_insert_with(|| Producer::fresh(producer.epoch));
         entry.raise_to(producer.epoch);
-        entry.open_transaction = None;
+        if let Some(first) = entry.open_transaction.take() {
+            self.open.remove(&first);
+        }
         entry.last_timestamp_ms = batch.max_timestamp_ms;
     }
 
@@ -225,7 +229,7 @@ impl Producers {
     /// The first offset of the oldest open transaction: the last stable offset lies no higher.
     #[must_use]
     pub fn first_open_transaction(&self) -> Option<Offset> {
-        self.entries.values().filter_map(|producer| producer.open_transaction).min()
+        self.open.first().copied()
     }
 
     /// What is known of one producer.
@@ -254,15 +258,24 @@ impl Producers {
     /// Puts back an entry of a snapshot: the producer with one of its batches, behind those that are there. Says whether it can follow
     /// them.
     pub(super) fn restore(&mut self, id: ProducerId, mut producer: Producer) -> bool {
-        if let Some(before) = self.entries.remove(&id) {
+        if let Some(before) = self.remove(id) {
             let rises = before.epoch == producer.epoch && before.last_offset() < producer.last_offset();
             if !rises || before.window.len() == PRODUCER_WINDOW_BATCHES {
                 return false;
             }
             producer.window.insert_many(0, before.window);
         }
+        self.open.extend(producer.open_transaction);
         self.entries.insert(id, producer);
         true
+    }
+
+    fn remove(&mut self, id: ProducerId) -> Option<Producer> {
+        let producer = self.entries.remove(&id)?;
+        if let Some(first) = &producer.open_transaction {
+            self.open.remove(first);
+        }
+        Some(producer)
     }
 
     /// At the bound the eighth that wrote longest ago goes, so that the search is paid once for many newcomers.
@@ -274,7 +287,7 @@ impl Producers {
             self.entries.iter().map(|(id, producer)| (producer.last_timestamp_ms, *id)).collect();
         by_age.sort_unstable();
         for (_, id) in by_age.iter().take(PRODUCER_IDS_MAX / 8) {
-            self.entries.remove(id);
+            self.remove(*id);
         }
     }
 }

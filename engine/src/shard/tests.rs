@@ -27,6 +27,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
 use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord, StampedTime};
 use sakia_protocol::codec::{Encode, Reader as WireReader, decode_exact};
+use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request, encode_response};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, OffsetDelta, PartitionEpoch, PartitionIndex,
@@ -358,7 +359,7 @@ async fn follows_to(fetchers: &mut Receiver<ShardMessage>, end: Offset) -> Follo
 }
 
 fn consumer() -> Reader {
-    Reader::Consumer(ConsumerReader { session: 1, rack: None, client_id: None })
+    Reader::Consumer(ConsumerReader { session: 1, rack: None, client_id: None, isolation: Isolation::default() })
 }
 
 fn replica(number: u64) -> Reader {
@@ -1168,7 +1169,12 @@ fn consumers_of_a_replica_whose_copy_rotted_go_back_to_the_leader_and_a_leader_t
         assert_eq!(followed.stored, at(2000));
         broker.replicate(&followed, ReplicatedBytes::News { high_watermark: at(2000), log_start: at(0) }).await;
         let consumer = |rack: Option<&str>| {
-            Reader::Consumer(ConsumerReader { session: 1, rack: rack.map(Arc::from), client_id: None })
+            Reader::Consumer(ConsumerReader {
+                session: 1,
+                rack: rack.map(Arc::from),
+                client_id: None,
+                isolation: Isolation::default(),
+            })
         };
         while broker.fetch(key, 1990, consumer(None)).await.records.is_empty() {
             sleep(Duration::from_millis(5)).await;

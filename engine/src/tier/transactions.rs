@@ -1,4 +1,4 @@
-//! Which transactions with records in a segment were aborted. Pure.
+//! Which transactions with records in a segment, or in an answer to a consumer, were aborted. Pure.
 //!
 //! Path: the batches of a segment as they are copied, then those behind it until each of its transactions has ended → `Contents`.
 //! A segment is copied once all of it lies below the last stable offset, so the markers stand in the log.

@@ -18,6 +18,7 @@ use sakia_protocol::ids::{
 };
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST, LATEST_TIERED};
 use sakia_protocol::messages::fetch::{AbortedTransaction, FetchPartition, FetchRequest, FetchTopic, PartitionData};
+use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use sakia_remote::ObjectKey;
 use sakia_remote::store::Verb;
 use sakia_remote::tier::event::{Subject, encode, place_of, produce_request};
@@ -213,11 +214,16 @@ fn aborted_records_of_the_store_do_not_count_wherever_their_transaction_ends() {
     rig.wait_for_local_start(stable - 1);
     rig.cluster.world.run_for(10 * SECOND);
     assert_eq!(rig.offset(LATEST_TIERED), stable - 1, "an open transaction keeps its segments on the disk");
+    check_stable(&rig, &log, last_begins);
 
     log.segments.push((log.next, Vec::new()));
     let marker = log.next;
     log.end(TRANSACTIONS - 1);
+    rig.alter("local.retention.bytes", "-2");
     log.store(&mut rig);
+    assert_eq!(rig.offset(EARLIEST_LOCAL), stable, "aborted records lie on both sides of the border");
+    check_stable(&rig, &log, log.next);
+    rig.alter("local.retention.bytes", "1");
     rig.wait_for_local_start(marker - 1);
     let segments = rig.cluster.tier.keys().iter().filter(|key| key.as_str().ends_with("/contents")).count();
     let before = rig.cluster.tier.ledger();
@@ -237,6 +243,32 @@ fn aborted_records_of_the_store_do_not_count_wherever_their_transaction_ends() {
         let tail = &log.committed[offsets_below(&log.committed, from)..];
         assert_eq!(read_from(from, COMMITTED), tail, "from {from} on");
     }
+}
+
+/// A consumer of what is committed gets that up to the last stable offset, wherever it lies, and nothing from there on.
+fn check_stable(rig: &Rig, log: &Prepared, stable: i64) {
+    let kafka = Kafka::new("reader", &rig.cluster.hosts());
+    // From shortly before the disk: the rest of the store stays unread.
+    let from = rig.offset(EARLIEST_LOCAL) - 30;
+    let reading = async move {
+        let latest = latest_stable(&kafka).await;
+        (read(kafka.clone(), from, stable, COMMITTED).await, fetch(&kafka, stable, COMMITTED, 30_000).await, latest)
+    };
+    let (found, behind, latest) =
+        rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, reading).expect("it is read");
+    assert_eq!(found, log.committed[offsets_below(&log.committed, from)..offsets_below(&log.committed, stable)]);
+    assert_eq!((behind.last_stable_offset, latest, behind.high_watermark), (stable, stable, log.next));
+    assert!(behind.records.unwrap_or_default().is_empty());
+}
+
+/// Case tiering-1: the latest offset for such a consumer.
+async fn latest_stable(kafka: &Kafka) -> i64 {
+    let (_, view) = kafka.partition("cold", 0).await.expect("metadata is given");
+    let partitions = vec![ListOffsetsPartition { partition_index: 0, current_leader_epoch: -1, timestamp: LATEST }];
+    let topics = vec![ListOffsetsTopic { name: "cold".to_owned(), partitions }];
+    let request = ListOffsetsRequest { replica_id: -1, isolation_level: COMMITTED, topics, ..Default::default() };
+    let leader = kafka.peer(view.leader.expect("somebody leads")).expect("its address is known");
+    leader.call(&request, 8, 3 * SECOND).await.expect("the leader answers").topics[0].partitions[0].offset
 }
 
 fn offsets_below(offsets: &[i64], bound: i64) -> usize {

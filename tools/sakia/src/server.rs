@@ -115,7 +115,8 @@ fn start(settings: &Arc<Settings>) -> Result<Running, Failure> {
     }
     let mut tier = None;
     if settings.tier.enabled {
-        let Opened { store, prefix, .. } = store::open(&settings.tier.url, settings.wal.store_threads)?;
+        let open = || store::open(&settings.tier.url, settings.wal.store_threads);
+        let Opened { store, prefix, .. } = sakia_io::with_bulk_threads(open)?;
         tier = Some(TierStore { open: Arc::new(move || Rc::new(store.clone())), prefix });
     }
     start_broker(BrokerStart { settings, spawner, store: factory, registry, prefix, confirming, tier })

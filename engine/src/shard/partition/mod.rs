@@ -17,6 +17,7 @@ mod older;
 mod opening;
 mod read;
 mod run;
+mod stable;
 mod start;
 mod tier;
 mod tier_ahead;

@@ -3,12 +3,13 @@
 use std::rc::Rc;
 
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LARGEST, LATEST, LATEST_TIERED};
 
 use super::tier::FromTier;
 use super::{Partition, Role, clock};
-use crate::log::{AtLeastOne, LogError, TimestampQuery};
+use crate::log::{AtLeastOne, LogError, LogRead, TimestampQuery};
 use crate::messages::{ConsumerReader, LogAnswer, PartitionRead, Question, ReadResult, Refusal, TierSearch, Waiting};
 use crate::replication::read_replica::{Direction, FollowerRead, follower_read, preferred_replica};
 use crate::shard::Shard;
@@ -57,7 +58,7 @@ impl Partition {
             Ok(()) => {}
             Err(code) => return shard.redirect(&self.key, read.row, code),
         }
-        let below = self.served_below();
+        let below = self.seen_below(self.served_below(), consumer.isolation);
         if asked >= below {
             return self.empty_row(read.row);
         }
@@ -77,10 +78,14 @@ impl Partition {
                 }
             }
         };
-        match self.log.read(asked, below, bytes_max, at_least_one).await {
+        let row = match self.log.read(asked, below, bytes_max, at_least_one).await {
+            Ok(found) if consumer.isolation == Isolation::ReadCommitted => self.committed_row(read.row, found).await,
+            found => found.map(|found| self.row_of(read.row, found)),
+        };
+        match row {
             // A segment left the disk a moment ago: the next look finds it in the slow store.
             Err(LogError::InTier { .. }) => ReadResult { awaits_tier: true, ..self.empty_row(read.row) },
-            Ok(found) => ReadResult { is_withheld: found.is_empty(), records: found.bytes, ..self.empty_row(read.row) },
+            Ok(row) => row,
             // A copy may lose a segment, or begin anew, while it is read.
             Err(_) if shard.settings.wal.copies_kept.is_some() => {
                 self.send_to_leader(shard, read.row, consumer, "unreadable")
@@ -108,10 +113,16 @@ impl Partition {
         Some(ReadResult { preferred_replica: Some(leader), ..self.empty_row(row) })
     }
 
+    /// A row of what the log gave.
+    pub(super) fn row_of(&self, row: usize, found: LogRead) -> ReadResult {
+        ReadResult { is_withheld: found.is_empty(), records: found.bytes, ..self.empty_row(row) }
+    }
+
     /// A row without records: the ends as they are.
     pub(in crate::shard) fn empty_row(&self, row: usize) -> ReadResult {
         ReadResult {
             high_watermark: Some(self.high_watermark.get()),
+            last_stable: Some(self.stable_below(self.high_watermark.get())),
             log_start: Some(self.log.start()),
             ..ReadResult::error(row, ErrorCode::None)
         }
@@ -140,10 +151,18 @@ impl Partition {
     }
 
     /// Consumers read below this.
-    fn served_below(&self) -> Offset {
+    pub(super) fn served_below(&self) -> Offset {
         match &*self.role.borrow() {
             Role::Follower(follower) => follower.served_below().unwrap_or(self.log.start()),
             Role::Idle | Role::Leader(_) => self.high_watermark.get(),
+        }
+    }
+
+    /// How much a client sees of what is committed.
+    fn seen_below(&self, committed: Offset, isolation: Isolation) -> Offset {
+        match isolation {
+            Isolation::ReadUncommitted => committed,
+            Isolation::ReadCommitted => self.stable_below(committed),
         }
     }
 
@@ -198,7 +217,7 @@ impl Partition {
         match question {
             Question::EndOfEpoch { epoch } => LogAnswer::Epoch(self.log.end_of_epoch(epoch)),
             Question::End => self.at(None, Some(self.log.stored())),
-            Question::OffsetFor { timestamp: LATEST, .. } => self.latest(),
+            Question::OffsetFor { timestamp: LATEST, isolation, .. } => self.latest(isolation),
             Question::OffsetFor { timestamp: EARLIEST, .. } => self.at(None, Some(self.log.start())),
             Question::OffsetFor { timestamp: EARLIEST_LOCAL, .. } => self.at(None, Some(self.log.local_start())),
             Question::OffsetFor { timestamp: LATEST_TIERED, .. } => {
@@ -210,17 +229,17 @@ impl Partition {
                 let pending = self.copied_end().or_else(|| nothing_copied.then(|| self.log.start()));
                 self.at(None, pending.filter(|_| self.is_tiered()).map(|pending| pending.max(self.log.start())))
             }
-            Question::OffsetFor { timestamp: LARGEST, search } => {
+            Question::OffsetFor { timestamp: LARGEST, search, .. } => {
                 self.search(shard, TimestampQuery::Max, &search).await
             }
-            Question::OffsetFor { timestamp, search } => {
+            Question::OffsetFor { timestamp, search, .. } => {
                 self.search(shard, TimestampQuery::At(timestamp), &search).await
             }
         }
     }
 
     /// The high watermark, once it has passed the start of this leadership: before that it may seem to go back.
-    fn latest(&self) -> LogAnswer {
+    fn latest(&self, isolation: Isolation) -> LogAnswer {
         let Role::Leader(leader) = &*self.role.borrow() else {
             return LogAnswer::Refused(Refusal::code(ErrorCode::NotLeaderOrFollower));
         };
@@ -228,7 +247,7 @@ impl Partition {
             return LogAnswer::Refused(Refusal::code(ErrorCode::OffsetNotAvailable));
         }
         let epoch = Some(leader.leader_epoch());
-        LogAnswer::Offset { timestamp: None, offset: Some(leader.high_watermark()), epoch }
+        LogAnswer::Offset { timestamp: None, offset: Some(self.seen_below(leader.high_watermark(), isolation)), epoch }
     }
 
     async fn search(self: &Rc<Self>, shard: &Rc<Shard>, query: TimestampQuery, search: &TierSearch) -> LogAnswer {

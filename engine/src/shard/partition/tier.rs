@@ -231,7 +231,7 @@ impl Partition {
             true => FromTier::GoesOnHere(wanted.from),
             false => {
                 let aborted = aborted.into_values().collect();
-                FromTier::Row(Box::new(ReadResult { records, aborted, ..self.empty_row(row) }))
+                FromTier::Row(Box::new(ReadResult { records, aborted, is_from_tier: true, ..self.empty_row(row) }))
             }
         }
     }

@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::{Class, blocking, now, random_bytes, sleep, spawn, wall_clock_ms};
-use sakia_protocol::batch::{ScanEnd, headers, scan};
+use sakia_protocol::batch::{ScanEnd, crc, headers, scan};
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::limits::TIER_PART_BYTES;
 use sakia_remote::store::pages::{Pages, delete_all, list_all};
 use sakia_remote::store::{CreateOnly, ListedObject, Put};
-use sakia_remote::tier::{Aborted, Contents, Copied, Part, SegmentChange, SegmentState, TierEvent, TierSegment};
+use sakia_remote::tier::{Contents, Copied, Part, SegmentChange, SegmentState, TierEvent, TierSegment};
 use sakia_remote::{ObjectKey, StoreError};
 use tracing::{info, warn};
 
@@ -218,8 +218,7 @@ impl Tiering<'_> {
         }
         let log = &self.partition.log;
         let from = self.partition.uncopied_from();
-        let committed = self.partition.high_watermark.get();
-        let stable = log.first_open_transaction().map_or(committed, |open| open.min(committed));
+        let stable = self.partition.stable_below(self.partition.high_watermark.get());
         log.closed_behind(from, stable).map(|segment| (segment, from.max(segment.base)))
     }
 
@@ -243,7 +242,8 @@ impl Tiering<'_> {
         self.shard.tell_tier(self.partition, &TierEvent::Begun(segment.clone())).await?;
         self.check_goes_on(copied_before)?;
         let Written { parts, mut objects, transactions } = self.copy_parts(&segment).await?;
-        let aborted = self.aborted(transactions, closed.next).await?;
+        let aborted = self.partition.aborted(transactions, closed.next).await.map_err(|error| error.to_string())?;
+        let aborted = aborted.ok_or("the end of a transaction is not committed yet")?;
         let producers = log.snapshot_at(closed.next).await.map_err(|error| error.to_string())?;
         let length = parts.iter().map(|part| part.length).sum();
         let contents = Contents { base, parts, epochs, producers, aborted }.encode();
@@ -309,26 +309,6 @@ impl Tiering<'_> {
             return Err("a closed segment holds nothing".to_owned());
         }
         Ok(Written { parts, objects, transactions })
-    }
-
-    /// Reads on behind a segment until each of its transactions has ended, and gives those that were aborted.
-    async fn aborted(&self, mut transactions: Transactions, mut at: Offset) -> Result<Vec<Aborted>, String> {
-        while transactions.are_open() {
-            self.check()?;
-            let committed = self.partition.high_watermark.get();
-            let read = self.partition.log.read(at, committed, TIER_PART_BYTES, AtLeastOne::Yes).await;
-            let read = read.map_err(|error| error.to_string())?;
-            if read.is_empty() {
-                return Err("the end of a transaction is not committed yet".to_owned());
-            }
-            at = read.next;
-            transactions = blocking(move || {
-                read.bytes.iter().for_each(|piece| transactions.take(piece));
-                transactions
-            })
-            .await;
-        }
-        Ok(transactions.into_aborted())
     }
 
     async fn wait_for_quota(&self) -> Result<(), String> {
@@ -452,7 +432,7 @@ fn describe(pieces: &[Bytes], next: Offset) -> Result<Part, String> {
             return Err(format!("records rotted on the disk and are not copied: {end}"));
         }
         part.length += u32::try_from(piece.len()).expect("a part is below 2 GiB");
-        part.crc32c = crc32c::crc32c_append(part.crc32c, piece);
+        part.crc32c = crc::append(part.crc32c, piece);
         let newest = headers(piece).map(|batch| batch.header.max_timestamp_ms).max();
         part.max_timestamp_ms = part.max_timestamp_ms.max(newest.unwrap_or(-1));
     }
