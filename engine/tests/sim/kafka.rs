@@ -56,7 +56,6 @@ pub enum Trouble {
     #[expect(dead_code, reason = "shown when a test fails")]
     Unanswered(RpcError),
     /// A Kafka error.
-    #[expect(dead_code, reason = "shown when a test fails")]
     Code(ErrorCode),
     /// The metadata names no leader, or nobody gave any.
     NoLeader,

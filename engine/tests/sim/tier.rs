@@ -9,6 +9,7 @@ use bytes::Bytes;
 use sakia_engine::tier::TierIndex;
 use sakia_io::sim::Crash;
 use sakia_io::{sleep, wall_clock_ms};
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression};
 use sakia_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LARGEST, LATEST, LATEST_TIERED};
@@ -22,7 +23,7 @@ use crate::checks;
 use crate::cluster::{Cluster, FOLDER, Shape};
 use crate::consumer::{Consumer, Source};
 use crate::history::{History, Place, Promise};
-use crate::kafka::Kafka;
+use crate::kafka::{Kafka, Trouble};
 use crate::objects::objects_left;
 use crate::producer::{self, Writing};
 use crate::trace;
@@ -300,6 +301,32 @@ fn whoever_leads_next_serves_what_earlier_leaders_copied() {
         }
         rig.finish();
     }
+}
+
+#[test]
+fn a_leader_does_not_say_where_the_store_ends_before_it_has_read_the_events() {
+    let mut rig = Rig::on_some(1, (2, 1), &[], &[]);
+    rig.wait_for_local_start(100);
+    rig.cluster.end_clients(&rig.history);
+    rig.cluster.world.run_for(3 * SECOND);
+    let specials = [LATEST_TIERED, EARLIEST_PENDING_UPLOAD];
+    let before = specials.map(|special| rig.offset(special));
+    let leader = checks::leader_of(&rig.cluster, &rig.place);
+    // Only the one that dies last may lead the metadata topic.
+    for broker in [leader, 1 - leader] {
+        rig.cluster.crash_broker(broker, Crash::Kill);
+        rig.cluster.world.run_for(3 * SECOND);
+    }
+    rig.cluster.start_broker(leader);
+    assert!(rig.offset(EARLIEST_LOCAL) > 100, "it leads, and knows its disk");
+    for special in specials {
+        let kafka = Kafka::new("early", &[rig.cluster.brokers[leader].machine.name()]);
+        let asking = async move { kafka.offset("cold", 0, special).await };
+        let answer = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, asking).expect("it answers");
+        assert!(matches!(answer, Err(Trouble::Code(ErrorCode::OffsetNotAvailable))), "{special}: {answer:?}");
+    }
+    rig.cluster.start_broker(1 - leader);
+    assert_eq!(specials.map(|special| rig.offset(special)), before);
 }
 
 #[test]

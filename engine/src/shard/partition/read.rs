@@ -220,6 +220,12 @@ impl Partition {
             Question::OffsetFor { timestamp: LATEST, isolation, .. } => self.latest(isolation),
             Question::OffsetFor { timestamp: EARLIEST, .. } => self.at(None, Some(self.log.start())),
             Question::OffsetFor { timestamp: EARLIEST_LOCAL, .. } => self.at(None, Some(self.log.local_start())),
+            // Until the metadata topic is read it would seem that less was copied, or nothing: clients ask again.
+            Question::OffsetFor { timestamp: LATEST_TIERED | EARLIEST_PENDING_UPLOAD, .. }
+                if self.is_tiered() && !self.tier.borrow().is_complete() =>
+            {
+                LogAnswer::Refused(Refusal::code(ErrorCode::OffsetNotAvailable))
+            }
             Question::OffsetFor { timestamp: LATEST_TIERED, .. } => {
                 let end = if self.is_tiered() { self.copied_end() } else { None };
                 self.at(None, end.and_then(Offset::previous))
