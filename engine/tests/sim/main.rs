@@ -5,7 +5,7 @@
 //! told, and the invariants that can be checked at once), `witness` (the disks at that moment), `confirmed` (the bucket then, and in the end), `prefixes` (the disks all the time),
 //! `producer`, `consumer`, `churn`, `commits`, `creations`, `elections`, `ack_switches`, `checks` (the invariants of a cluster at rest), `path_steps` (where a batch is on its way), `scenario` (what happens in a run),
 //! `draw` (what a seed chooses), `steered` (what a test chooses), then the tests: `smoke`, `seeds`, `places`, `recovery`,
-//! `liveness`, `objects`, `taken_over`, `dead_streams`, `matrix`, `incarnations`, `moves`, `behind`, `uneven`, `controllers`, `clocks`, `damage`, `announced`, `direct`, `deletions`, `drained`, `read_replicas`, `control`, `memory`, `tier`, `tier_events`, `prepared`, `cold_reads`; and `planted`, which shows that the checks see what they are for.
+//! `liveness`, `objects`, `taken_over`, `dead_streams`, `matrix`, `incarnations`, `moves`, `behind`, `uneven`, `controllers`, `clocks`, `damage`, `announced`, `direct`, `deletions`, `drained`, `read_replicas`, `control`, `memory`, `tier`, `tier_events`, `tier_steps`, `prepared`, `cold_reads`; and `planted`, which shows that the checks see what they are for.
 //!
 //! `SAKIA_SIM_SEEDS=500 SAKIA_SIM_START=1000 cargo test --release -p sakia-engine --test sim seeds` runs other seeds;
 //! `SAKIA_SIM_SEED=1234` one of them, with a line for everything that happens.
@@ -58,6 +58,7 @@ mod switching;
 mod taken_over;
 mod tier;
 mod tier_events;
+mod tier_steps;
 mod trace;
 mod uneven;
 mod witness;

@@ -76,7 +76,8 @@ impl Rig {
         let settings = settings.iter().filter(stands).chain(more);
         let settings = settings.map(|(name, value)| (*name, (*value).to_owned())).collect();
         let cluster = Cluster::started(seed, &Shape { brokers, settings, ..Shape::default() });
-        let configs: Vec<(&'static str, &'static str)> = TIERED.iter().chain(configs).copied().collect();
+        let usual = TIERED.iter().filter(|(name, _)| !configs.iter().any(|(other, _)| other == name));
+        let configs: Vec<(&'static str, &'static str)> = usual.chain(configs).copied().collect();
         let kafka = Kafka::new("admin", &cluster.hosts());
         let replicas = i16::try_from(replicas).expect("a few");
         let creating = async move { kafka.create_topic("cold", 1, replicas, &configs).await };
@@ -215,7 +216,7 @@ impl Rig {
     }
 
     /// Each record was in one segment at most at any time, of those that may be read.
-    fn check_owners(&self) {
+    pub fn check_owners(&self) {
         let events = self.events();
         assert!(events.iter().any(|log| !log.is_empty()), "something was copied");
         for log in events {
@@ -230,7 +231,7 @@ impl Rig {
     }
 
     /// What stands in the store is what the leader knows of, whole.
-    fn check_store(&self) {
+    pub fn check_store(&self) {
         let mut segments: BTreeMap<String, (Vec<String>, u64)> = BTreeMap::new();
         for key in self.cluster.tier.keys() {
             let (segment, object) = key.as_str().rsplit_once('/').expect("objects lie in the folder of their segment");
@@ -253,7 +254,7 @@ impl Rig {
     }
 
     /// Ends the writer, and sees that everything it was told of is read.
-    fn finish(&mut self) {
+    pub fn finish(&mut self) {
         self.cluster.heal();
         self.cluster.end_clients(&self.history);
         checks::wait_full_isr(&self.cluster, std::slice::from_ref(&self.place));
@@ -606,7 +607,8 @@ fn what_cannot_be_copied_stays_on_the_disk_is_told_of_and_copied_later() {
     rig.finish();
 }
 
-/// A copy and a deletion take three and two requests to the store, and two events each.
+/// A copy and a deletion take three and two requests to the store, and two events each. Here leaders die among them again and again, under
+/// load; `tier_steps` has each step by itself.
 #[test]
 fn wherever_a_copy_or_a_deletion_ends_nothing_is_lost_or_doubled_and_nothing_stays() {
     for seed in 1..=2 {
