@@ -39,6 +39,10 @@ pub const TIER_SEARCHES_MAX: usize = 4;
 /// How long a part that was read ahead, or for somebody who waits, stays for whoever asked for it, whatever others need.
 pub const TIER_UNREAD_KEPT: Duration = Duration::from_secs(10);
 
+/// Pieces of one shard whose readers are woken once there is room for them, and quota. At it: whoever needs a further one asks again when his
+/// fetch is over.
+pub const TIER_STALLED_MAX: usize = 1024;
+
 /// How long one request to the slow store is tried.
 pub const TIER_PATIENCE: Duration = Duration::from_secs(30);
 

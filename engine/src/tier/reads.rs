@@ -2,18 +2,18 @@
 //!
 //! Path: a read asks for a piece → it is here, or its GET begins and the asker comes again when it has arrived. Nobody waits for the store
 //! here: a fetch that runs out of time finds the piece at the next one, and it is read and paid for once. Contents are looked for on the
-//! disk first (`files`).
+//! disk first (`files`). Where room or quota is lacking nothing begins, and the asker comes again when they are there.
 //! Invariant: a piece is given only if its checksum is what was written, and taken for lost only if the store says so, or gives something else
 //! twice. What is held has a bound; the piece not asked for longest goes first.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{LazyCell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Class, blocking, now, spawn};
+use sakia_io::{Class, blocking, now, sleep, spawn};
 use sakia_protocol::batch::crc;
 use sakia_protocol::ids::{PartitionKey, Uuid};
 use sakia_remote::tier::{Contents, TierSpace};
@@ -22,7 +22,7 @@ use tracing::warn;
 
 use super::files::ContentsFiles;
 use super::index::Tiered;
-use super::limits::TIER_UNREAD_KEPT;
+use super::limits::{TIER_STALLED_MAX, TIER_UNREAD_KEPT};
 use super::patiently;
 use super::quota::Quota;
 use crate::counters::TierReadCounters;
@@ -34,6 +34,9 @@ const FAILED_KEPT: Duration = Duration::from_secs(10);
 
 /// What remembering that counts for the bound.
 const FAILED_BYTES: usize = 128;
+
+/// Between looks for room and quota while readers wait for them: both also come by time alone.
+const STALLED_LOOK: Duration = Duration::from_millis(10);
 
 /// What there is of a piece.
 #[derive(Clone, Debug)]
@@ -55,9 +58,12 @@ enum Piece {
 
 type Name = (Uuid, Piece);
 
+/// Has the readers of a partition ask again.
+type Wake = Box<dyn FnOnce()>;
+
 enum What {
     /// It is on its way; whoever waits for it is told.
-    Reading(Option<Box<dyn FnOnce()>>),
+    Reading(Option<Wake>),
     Contents(Rc<Contents>),
     Part(Bytes),
     /// The store had no such thing at this time.
@@ -76,6 +82,19 @@ struct Slot {
     was_taken: bool,
 }
 
+impl Slot {
+    /// Whether it may give its room to another piece.
+    fn is_idle(&self, at: Duration) -> bool {
+        !matches!(self.what, What::Reading(_)) && (self.was_taken || self.since < at.saturating_sub(TIER_UNREAD_KEPT))
+    }
+}
+
+/// A piece that somebody waits for, and that could not begin to be read.
+struct Stalled {
+    length: usize,
+    wake: Wake,
+}
+
 #[derive(Default)]
 struct Held {
     slots: BTreeMap<Name, Slot>,
@@ -85,6 +104,8 @@ struct Held {
     reading: usize,
     /// What was asked for since the last look and waits for room, or for the quota: no more than readers ask for in that time.
     put_off: BTreeSet<Name>,
+    /// While there is one, `wake_stalled` runs; nobody else takes them out.
+    stalled: BTreeMap<Name, Stalled>,
 }
 
 /// The slow store as the readers of one shard see it.
@@ -179,16 +200,13 @@ impl TierReads {
             Some(What::Reading(waiting)) => return waits(waiting, arrived),
             Some(What::Part(_)) | None => {}
         }
-        let object = self.space().contents(key, &tiered.segment);
-        let length = usize::try_from(tiered.contents_length).expect("32 bits fit");
-        self.order(Order { key: *key, name, object, length, crc32c: None, payer: payer.clone() }, arrived);
+        self.order(self.contents_order(key, tiered, payer), Some(Box::new(arrived)));
         Got::Awaited
     }
 
     /// The bytes of one part.
     pub fn part(self: &Rc<Self>, place: PartPlace<'_>, payer: &Payer, arrived: impl FnOnce() + 'static) -> Got<Bytes> {
-        let PartPlace { key, tiered, contents, number } = place;
-        let name = (tiered.segment.id, Piece::Part(number));
+        let name = (place.tiered.segment.id, Piece::Part(place.number));
         match self.held.borrow_mut().find(name) {
             Some(What::Part(bytes)) => return Got::Here(bytes.clone()),
             Some(What::Lost(_)) => return Got::Lost,
@@ -196,18 +214,14 @@ impl TierReads {
             Some(What::Reading(waiting)) => return waits(waiting, arrived),
             Some(What::Contents(_)) | None => {}
         }
-        let part = contents.parts[number];
-        let object = self.space().part(key, &tiered.segment, number);
-        let length = usize::try_from(part.length).expect("32 bits fit");
-        let order = Order { key: *key, name, object, length, crc32c: Some(part.crc32c), payer: payer.clone() };
-        self.order(order, arrived);
+        self.order(self.part_order(place, payer), Some(Box::new(arrived)));
         Got::Awaited
     }
 
     /// Which parts a segment has, if that is in memory; else it begins to be read, and nobody is told when it has arrived.
     pub fn begin_contents(self: &Rc<Self>, key: &PartitionKey, tiered: &Tiered, payer: &Payer) -> Option<Rc<Contents>> {
         if !self.holds_contents(tiered) {
-            let _ = self.contents(key, tiered, payer, || ());
+            self.order(self.contents_order(key, tiered, payer), None);
         }
         match &self.held.borrow().slots.get(&(tiered.segment.id, Piece::Contents))?.what {
             What::Contents(contents) => Some(contents.clone()),
@@ -218,7 +232,7 @@ impl TierReads {
     /// Begins to read a part that is not in memory; nobody is told when it has arrived.
     pub fn begin_part(self: &Rc<Self>, place: PartPlace<'_>, payer: &Payer) {
         if !self.holds_part(place.tiered, place.number) {
-            let _ = self.part(place, payer, || ());
+            self.order(self.part_order(place, payer), None);
         }
     }
 
@@ -234,8 +248,22 @@ impl TierReads {
         self.held.borrow().slots.contains_key(&(tiered.segment.id, Piece::Contents))
     }
 
+    fn contents_order(&self, key: &PartitionKey, tiered: &Tiered, payer: &Payer) -> Order {
+        let name = (tiered.segment.id, Piece::Contents);
+        let object = self.space().contents(key, &tiered.segment);
+        let length = usize::try_from(tiered.contents_length).expect("32 bits fit");
+        Order { key: *key, name, object, length, crc32c: None, payer: payer.clone() }
+    }
+
+    fn part_order(&self, PartPlace { key, tiered, contents, number }: PartPlace<'_>, payer: &Payer) -> Order {
+        let (name, part) = ((tiered.segment.id, Piece::Part(number)), contents.parts[number]);
+        let object = self.space().part(key, &tiered.segment, number);
+        let length = usize::try_from(part.length).expect("32 bits fit");
+        Order { key: *key, name, object, length, crc32c: Some(part.crc32c), payer: payer.clone() }
+    }
+
     /// Reads a piece in the background, if there is room for it, and records are within the quota.
-    fn order(self: &Rc<Self>, order: Order, arrived: impl FnOnce() + 'static) {
+    fn order(self: &Rc<Self>, order: Order, wake: Option<Wake>) {
         let is_part = matches!(order.name, (_, Piece::Part(_)));
         let at = now().as_duration();
         let wait = if is_part { self.quota.wait(at) } else { Duration::ZERO };
@@ -244,6 +272,9 @@ impl TierReads {
         }
         if !wait.is_zero() || !self.held.borrow_mut().make_room(order.name, order.length, self.bytes_max) {
             self.held.borrow_mut().put_off.insert(order.name);
+            if let Some(wake) = wake {
+                self.stall(order.name, Stalled { length: order.length, wake });
+            }
             return;
         }
         if is_part {
@@ -253,12 +284,47 @@ impl TierReads {
         spawn(Class::Foreground, async move {
             let what = reads.read(&order).await;
             let waiting = reads.held.borrow_mut().put(&order, what);
-            arrived();
-            if let Some(waiting) = waiting {
-                waiting();
-            }
+            wake.into_iter().chain(waiting).for_each(|wake| wake());
         })
         .detach();
+    }
+
+    /// Remembers who waits for room or quota: one for each piece, as in [`waits`].
+    fn stall(self: &Rc<Self>, name: Name, stalled: Stalled) {
+        let mut held = self.held.borrow_mut();
+        if held.stalled.is_empty() {
+            spawn(Class::Background, self.clone().wake_stalled()).detach();
+        }
+        if held.stalled.len() < TIER_STALLED_MAX {
+            held.stalled.insert(name, stalled);
+        }
+    }
+
+    /// Wakes those who would not ask in vain any more, until nobody is left. Nothing is read for them here: they may be gone.
+    async fn wake_stalled(self: Rc<Self>) {
+        let mut is_over = false;
+        while !is_over {
+            sleep(STALLED_LOOK).await;
+            let ready = self.take_ready();
+            is_over = self.held.borrow().stalled.is_empty();
+            ready.into_iter().for_each(|wake| wake());
+        }
+    }
+
+    /// Of stalled pieces those that may be read now, or that somebody else has begun to read.
+    fn take_ready(&self) -> Vec<Wake> {
+        let at = now().as_duration();
+        let has_quota = self.quota.wait(at).is_zero();
+        let mut held = self.held.borrow_mut();
+        let Held { slots, stalled, .. } = &mut *held;
+        // Not added up while the quota alone keeps all of them waiting.
+        let needed =
+            LazyCell::new(|| slots.values().filter(|slot| !slot.is_idle(at)).map(|slot| slot.length).sum::<usize>());
+        let fits = |length: usize| *needed == 0 || *needed + length <= self.bytes_max;
+        let ready = stalled.extract_if(.., |name, piece| {
+            slots.contains_key(name) || ((has_quota || name.1 == Piece::Contents) && fits(piece.length))
+        });
+        ready.map(|(_, piece)| piece.wake).collect()
     }
 
     /// How many pieces waited to be read since the last look, and which part of the room is not taken by those that are on their way.
@@ -342,7 +408,7 @@ impl TierReads {
 }
 
 /// One of those who wait is enough: all of them read the same partition, and are woken together.
-fn waits<T>(waiting: &mut Option<Box<dyn FnOnce()>>, arrived: impl FnOnce() + 'static) -> Got<T> {
+fn waits<T>(waiting: &mut Option<Wake>, arrived: impl FnOnce() + 'static) -> Got<T> {
     *waiting = Some(Box::new(arrived));
     Got::Awaited
 }
@@ -366,11 +432,8 @@ impl Held {
     /// thrown away unread is paid for twice.
     fn make_room(&mut self, name: Name, length: usize, bytes_max: usize) -> bool {
         while self.bytes + length > bytes_max && !self.slots.is_empty() {
-            let unread_until = now().as_duration().saturating_sub(TIER_UNREAD_KEPT);
-            let is_idle = |name: &&Name| {
-                let slot = &self.slots[name];
-                !matches!(slot.what, What::Reading(_)) && (slot.was_taken || slot.since < unread_until)
-            };
+            let at = now().as_duration();
+            let is_idle = |name: &&Name| self.slots[*name].is_idle(at);
             let Some(oldest) = self.recency.oldest_first().find(is_idle).copied() else { return false };
             self.remove(oldest);
         }
@@ -381,7 +444,7 @@ impl Held {
     }
 
     /// The piece has come, or not. Gives who else waits for it.
-    fn put(&mut self, order: &Order, what: Option<What>) -> Option<Box<dyn FnOnce()>> {
+    fn put(&mut self, order: &Order, what: Option<What>) -> Option<Wake> {
         self.reading -= order.length;
         let waiting = match self.remove(order.name) {
             Some(What::Reading(waiting)) => waiting,
@@ -408,3 +471,6 @@ impl Held {
         Some(slot.what)
     }
 }
+
+#[cfg(test)]
+mod tests;
