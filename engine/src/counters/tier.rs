@@ -253,9 +253,17 @@ pub struct TierFigures {
     pub micros: i64,
 }
 
-/// These figures on the page.
+/// The series of one topic. They are kept, since beyond the bound of a family its name may lead to others later.
+struct TopicGauges {
+    gauges: [Gauge; 7],
+    /// Those that have figures.
+    partitions: usize,
+}
+
+/// These figures on the page. A topic has series while one of its partitions has figures.
 pub struct TierGauges {
     families: [Gauges; 7],
+    topics: Mutex<BTreeMap<String, TopicGauges>>,
     /// Over all topics.
     bytes: AtomicI64,
 }
@@ -304,7 +312,7 @@ impl TierGauges {
             // Recorded in microseconds.
             registry.gauges(time.unit(Unit::Thousandth)),
         ];
-        Self { families, bytes: AtomicI64::default() }
+        Self { families, topics: Mutex::default(), bytes: AtomicI64::default() }
     }
 
     /// Bytes in the slow store, of all partitions led here.
@@ -313,17 +321,30 @@ impl TierGauges {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// A partition's part of its topic's figures has changed.
-    pub fn change(&self, topic: &str, from: TierFigures, to: TierFigures) {
+    /// A partition's part of its topic's figures has changed. `None`: it is not tiered, or not led here.
+    pub fn change(&self, topic: &str, from: Option<TierFigures>, to: Option<TierFigures>) {
+        if from == to {
+            return;
+        }
+        let mut topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
+        let shown = topics.entry(topic.to_owned()).or_insert_with(|| TopicGauges {
+            gauges: self.families.each_ref().map(|family| family.with(&[topic])),
+            partitions: 0,
+        });
+        shown.partitions = shown.partitions + usize::from(to.is_some()) - usize::from(from.is_some());
+        let (from, to) = (from.unwrap_or_default(), to.unwrap_or_default());
         let all = |figures: TierFigures| {
             let TierFigures { lag_bytes, lag_segments, bytes, segments, delete_lag_bytes, delete_lag_segments, micros } =
                 figures;
             [lag_bytes, lag_segments, bytes, segments, delete_lag_bytes, delete_lag_segments, micros]
         };
         self.bytes.fetch_add(to.bytes - from.bytes, Ordering::Relaxed);
-        for ((family, from), to) in self.families.iter().zip(all(from)).zip(all(to)) {
-            let gauge: Gauge = family.with(&[topic]);
+        for ((gauge, from), to) in shown.gauges.iter().zip(all(from)).zip(all(to)) {
             gauge.add(to - from);
+        }
+        if shown.partitions == 0 {
+            topics.remove(topic);
+            self.families.iter().for_each(|family| family.remove(&[topic]));
         }
     }
 }
@@ -457,13 +478,27 @@ mod tests {
     }
 
     #[test]
+    fn a_topic_has_series_only_while_a_tiered_partition_of_it_is_led_here() {
+        let registry = Registry::new();
+        let gauges = TierGauges::new(&registry);
+        let empty = Some(TierFigures::default());
+        let changes =
+            [(None, None, 0), (None, empty, 7), (None, empty, 7), (empty, None, 7), (empty, None, 0), (None, empty, 7)];
+        for (number, (from, to, series)) in changes.into_iter().enumerate() {
+            gauges.change("orders", from, to);
+            assert_eq!(page(&registry).matches("{topic=\"orders\"}").count(), series, "change {number}");
+        }
+    }
+
+    #[test]
     fn figures_of_partitions_add_up_to_those_of_their_topic() {
         let registry = Registry::new();
         let gauges = TierGauges::new(&registry);
-        let of = |bytes| TierFigures { bytes, segments: 1, ..TierFigures::default() };
-        gauges.change("orders", TierFigures::default(), of(100));
-        gauges.change("orders", TierFigures::default(), of(50));
-        gauges.change("orders", of(100), TierFigures::default());
+        let of = |bytes| Some(TierFigures { bytes, segments: 1, ..TierFigures::default() });
+        gauges.change("orders", None, of(100));
+        gauges.change("orders", None, of(20));
+        gauges.change("orders", of(20), of(50));
+        gauges.change("orders", of(100), None);
         assert_eq!(gauges.bytes(), 50);
         assert!(page(&registry).contains("remotelogsizebytes{topic=\"orders\"} 50\n"));
     }

@@ -378,8 +378,11 @@ impl Shard {
         }
         loop {
             sleep(self.settings.tier.interval).await;
-            for partition in self.tiered_partitions() {
-                partition.begin_tiering(&self);
+            for partition in self.every_partition() {
+                if partition.uses_tier() {
+                    partition.begin_tiering(&self);
+                }
+                // Also of one that has left the slow store since the last look.
                 partition.show_tier(&self);
             }
         }

@@ -123,7 +123,7 @@ pub struct Partition {
     /// When this leadership looked for objects there that belong to no segment.
     tier_swept: Cell<Option<(u64, Moment)>>,
     /// What is shown of it there.
-    tier_shown: Cell<TierFigures>,
+    tier_shown: Cell<Option<TierFigures>>,
     /// What a log needs that goes on behind the slow store: found, and not begun with yet.
     beginning: RefCell<Option<Box<Anew>>>,
 }

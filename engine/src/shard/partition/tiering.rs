@@ -68,8 +68,8 @@ impl Partition {
 
     /// Shows what a leader knows of the store; nothing of a partition that is led elsewhere.
     pub(in crate::shard) fn show_tier(&self, shard: &Shard) {
-        let mut figures = TierFigures::default();
-        if self.is_tiered() && self.is_leader() {
+        let figures = (self.is_tiered() && self.is_leader()).then(|| {
+            let mut figures = TierFigures::default();
             let began = now();
             let index = self.tier.borrow();
             let (to_delete, bytes) = index.to_delete(self.log.start());
@@ -87,7 +87,8 @@ impl Partition {
                 from = closed.next;
             }
             figures.micros = i64::try_from((now() - began).as_micros()).unwrap_or(i64::MAX);
-        }
+            figures
+        });
         shard.counters.tier.change(&self.topic, self.tier_shown.replace(figures), figures);
     }
 }
