@@ -508,6 +508,23 @@ fn what_clients_are_charged_for_is_what_the_store_was_asked_for() {
 }
 
 #[test]
+fn of_two_readers_of_a_partition_the_first_pays_and_what_is_in_memory_is_free() {
+    let rig = Rig::new(1, 2, &[]);
+    rig.wait_for_local_start(300);
+    rig.cluster.end_clients(&rig.history);
+    // Nothing more leaves the disk after that.
+    rig.cluster.world.run_for(5 * SECOND);
+    rig.read_as("first", Source::Leader);
+    rig.read_as("second", Source::Leader);
+    let ledger = rig.cluster.tier.ledger();
+    for (name, billed) in [("requests", ledger.attempts(Verb::Get)), ("bytes", ledger.received_bytes)] {
+        let of = |label: &str| rig.cluster.metric(&format!("kafka_server_remote_fetch_{name}_total"), label);
+        assert!(billed > 0, "the store was read");
+        assert_eq!([of("client_id=\"first\""), of("client_id=\"second\""), of("")], [billed, 0, billed], "{name}");
+    }
+}
+
+#[test]
 fn a_search_is_charged_to_who_asks_and_the_beginning_of_a_follower_to_the_broker() {
     let mut rig = Rig::new(1, 2, &[]);
     let follower = 1 - checks::leader_of(&rig.cluster, &rig.place);
