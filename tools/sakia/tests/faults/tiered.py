@@ -69,6 +69,10 @@ class Tiered(Proxied):
     def requests(self, verb, place, since=0.0):
         return [seen for seen in self.proxy.since(since) if seen.verb == verb and place in seen.key]
 
+    def purgatory(self, operation, node):
+        """How many requests of a kind wait at a broker."""
+        return self.metric(f'kafka_server_delayedoperationpurgatory_purgatorysize{{delayedoperation="{operation}"}}', [node])
+
     def write(self, topic, numbers, partition=0, together=1_000, time_of=lambda _: 0):
         """Records in batches of so many at most. A time of 0 is now."""
         producer = Producer({"bootstrap.servers": self.bootstrap, "enable.idempotence": True, "batch.num.messages": together})

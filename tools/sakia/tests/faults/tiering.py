@@ -62,6 +62,8 @@ RETRIABLE = {5, 6, 7, 56, 78}
 ASKED_FOR = 5
 # Brokers delete what is left of a copy after a minute.
 LEFT_FOR = 75
+# A segment of one record.
+SEGMENT_BYTES = 4_079
 
 
 def begin(cluster):
@@ -134,6 +136,9 @@ def failed_copies(cluster, claims):
         with Connection(cluster.broker(1)) as client:
             return client.offset_for("failing", EARLIEST)["offset"]
 
+    def shown(name):
+        return cluster.metric(f'kafka_server_brokertopicmetrics_remote{name}{{topic="failing"}}')
+
     def refused():
         return {seen.key for seen in cluster.requests("PUT", cluster.place("failing"), began) if seen.status == 500}
 
@@ -148,20 +153,32 @@ def failed_copies(cluster, claims):
         claims.check("tiering-4: a copy that failed is begun again", lambda: wait_for("others", lambda: len(refused()) > 1, 40))
         time.sleep(max(0.0, began + cluster.length(120, 0) - time.monotonic()))
         claims.judge("tiering-4: what is not copied is shown", cluster.metric(lag) != 3 and f"{cluster.metric(lag)} segments")
+        sizes = shown("copybytes_total"), shown("copylagbytes")
+        claims.judge("tiering-4: bytes that are copied, and that are not", sizes != (3 * SEGMENT_BYTES,) * 2 and f"{sizes}")
         claims.judge("tiering-4: nothing is deleted before its time", start() != 0 and f"the log starts at {start()}")
         cluster.write("failing", range(7, 10), together=1)
         claims.check("tiering-4: old segments are deleted in time while new ones are not copied",
                      lambda: wait_for("the log starts at 3", lambda: start() == 3, 5))
     claims.check("tiering-4: and is copied afterwards", lambda: wait_for("no lag", lambda: cluster.metric(lag) == 0, 40))
+    claims.check("tiering-4: bytes of each segment count once", lambda: wait_for(
+        "those of nine, and no lag", lambda: (shown("copybytes_total"), shown("copylagbytes")) == (9 * SEGMENT_BYTES, 0), 10))
     told = [seen.status for seen in cluster.requests("PUT", "contents", began) if re.search(silent, seen.key)]
     claims.judge("tiering-4: a PUT without an answer is sent again", told != [None, 200] and f"answers {told}")
     claims.judge("tiering-4: copies that failed count for nothing", start() != 3 and f"the log starts at {start()}, not at 3")
     claims.check("tiering-4: everything is readable", lambda: cluster.read("failing", range(3, 10)))
     left = 'kafka_server_brokertopicmetrics_remotedeletelagsegments{topic="failing"}'
+    errors = shown("deleteerrors_total")
     with cluster.proxy.doing(Rule(troubles.refused(500, "InternalError"), "DELETE")):
         cluster.write("failing", range(10, 12), together=1)
         claims.check("tiering-4: what is not deleted is shown", lambda: wait_for("a lag", lambda: cluster.metric(left) > 0, 10))
+        claims.check("tiering-4: and so are its bytes", lambda: wait_for(
+            "those of its segments", lambda: shown("deletelagbytes") == cluster.metric(left) * SEGMENT_BYTES > 0, 10))
+        claims.check("tiering-4: deletions that fail are counted",
+                     lambda: wait_for("an error", lambda: shown("deleteerrors_total") > errors, 10))
     claims.check("tiering-4: and is deleted afterwards", lambda: wait_for("no lag", lambda: cluster.metric(left) == 0, 10))
+    # Five old segments; what is left of copies that failed may have gone as well by now.
+    claims.check("tiering-4: deletions that end are counted", lambda: wait_for(
+        "five, and no lag", lambda: shown("deleterequests_total") - shown("deleteerrors_total") >= 5 and not shown("deletelagbytes"), 10))
 
 
 def odd_events(cluster, claims):
@@ -286,6 +303,8 @@ def test(cluster, claims):
     from_the_future(cluster, claims)
     with ThreadPoolExecutor(1) as aside, cluster.proxy.doing(Rule(troubles.unanswered, "GET", cluster.place("times"))):
         largest = aside.submit(ask_largest, cluster)
+        claims.check("tiering-1: a search that waits for the store is shown",
+                     lambda: wait_for("one", lambda: cluster.purgatory("RemoteListOffsets", 1) == 1, ASKED_FOR))
         special_times(cluster, claims)
         failed_copies(cluster, claims)
         odd_events(cluster, claims)
@@ -293,6 +312,7 @@ def test(cluster, claims):
         waiting.for_records(cluster, claims)
         slow_reads(cluster, claims)
         error, took = largest.result()
+    claims.judge("tiering-1: a search that has ended is not shown", cluster.purgatory("RemoteListOffsets", 1))
     claims.judge("tiering-1: no largest time is told without the store", error not in RETRIABLE and f"error {error}")
     claims.judge("tiering-1: who asks for it waits no longer than it said",
                  took > 2 * ASKED_FOR and f"{took:.1f} s, not {ASKED_FOR}")

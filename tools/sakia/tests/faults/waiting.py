@@ -106,6 +106,7 @@ def for_events(cluster, claims):
         wait_for("it leads", lambda: leads(cluster, topic), 30)
         reader = Waiting(cluster.broker(2), topic)
         seconds, sent = reader.wait(cluster.length(20, 5))
+        claims.check("tiering-6: a fetch that waits is shown", lambda: wait_for("one", lambda: cluster.purgatory("RemoteFetch", 2) == 1, 10))
         with Connection(cluster.broker(2)) as client:
             asked = time.monotonic()
             row = client.fetch(topic, count - 1)

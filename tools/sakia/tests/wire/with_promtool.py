@@ -236,6 +236,7 @@ def check_alarms(cluster):
     wait_for("under-replicated partitions are shown", lambda: cluster.metric(REPLICAS + "underreplicatedpartitions", [1]) > 0, 30)
     assert cluster.metric(REPLICAS + "isrshrinks_total", [1]) + cluster.metric(REPLICAS + "atminisrpartitioncount", [1]) > 0
     assert cluster.metric(REPLICAS + "underminisrpartitioncount", [1]) == 0, "one replica is enough for acks=all here"
+    wait_for(f"{LASTING}, which it alone has, is shown as offline", lambda: cluster.metric(controller, [3]) > 0, 30)
     cluster.restart(2)
     wait_for("all replicas are in sync again", lambda: is_whole(cluster), 60)
     assert cluster.metric(REPLICAS + "isrexpands_total") > 0

@@ -88,6 +88,22 @@ def check_offsets(cluster):
     earliest, local, tiered, pending, latest = (
         offset(cluster, special) for special in ("earliest", "earliest-local", "latest-tiered", "earliest-pending-upload", "latest"))
     assert earliest == 0 and 0 < local <= tiered + 1 == pending <= latest == ALL, (earliest, local, tiered, pending, latest)
+    check_status(cluster, local, pending)
+
+
+def check_status(cluster, local, pending):
+    """`sakia tier status` tells what Kafka's tool does, and the metrics pages."""
+    [told] = cluster.tool("tier", "status", "--bootstrap-server", cluster.bootstrap)
+    expected = {"topic": TOPIC, "partition": 0, "first_offset": 0, "end_offset": pending, "log_start_offset": 0, "local_start_offset": local}
+    assert expected.items() <= told.items(), f"{told}, not {expected}"
+
+    def is_shown():
+        """A copy that ended with its leader may be deleted meanwhile."""
+        size, count = (cluster.metric(f'kafka_server_brokertopicmetrics_remotelog{name}{{topic="{TOPIC}"}}')
+                       for name in ("sizebytes", "metadatacount"))
+        return size == told["bytes"] and 0 < told["segments"] <= count <= told["segments"] + told["unfinished"]
+
+    wait_for(f"the leader shows the bytes and segments of {told}", is_shown, 10)
 
 
 def leave(cluster):
