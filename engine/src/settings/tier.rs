@@ -97,6 +97,7 @@ fn quota(values: &Values, of: &str) -> QuotaSettings {
 #[cfg(test)]
 mod tests {
     use super::super::broker::tests::read;
+    use super::super::topic::Local;
     use super::*;
 
     #[test]
@@ -113,6 +114,45 @@ mod tests {
         for name in ["remote.log.metrics.cost.attribution.enabled", "remote.log.metrics.client.id.enabled"] {
             assert_eq!(clients_max(&[(name, "true")]), Some(1000), "{name}");
         }
+    }
+
+    #[test]
+    fn each_price_of_the_slow_store_has_its_setting() {
+        let given = [
+            ("remote.log.price.source", "an offer"),
+            ("remote.log.price.puts.1000", "0.5"),
+            ("remote.log.price.gets.1000", "0.25"),
+            ("remote.log.price.read.gib", "0.09"),
+            ("remote.log.price.kept.gib.month", "0.01"),
+        ];
+        let dollars = |prices: &Prices| [prices.puts_1000, prices.gets_1000, prices.read_gib, prices.kept_gib_month];
+        assert_eq!(dollars(&read(&[]).unwrap().tier.prices), [0.005, 0.0004, 0.0, 0.023]);
+        let prices = read(&given).unwrap().tier.prices;
+        assert_eq!(dollars(&prices), [0.5, 0.25, 0.09, 0.01]);
+        assert_eq!(prices.source, "an offer");
+        assert!(read(&[("remote.log.price.read.gib", "-1")]).is_err());
+    }
+
+    #[test]
+    fn local_retention_of_a_broker_is_the_default_of_its_topics() {
+        let local = |more: &[(&str, &str)]| {
+            let defaults = read(more).unwrap().topic_defaults;
+            (defaults.local_retention, defaults.local_retention_bytes)
+        };
+        let (age, bytes) = ("log.local.retention.ms", "log.local.retention.bytes");
+        assert_eq!(local(&[]), (Local::AsWhole, Local::AsWhole));
+        assert_eq!(local(&[(age, "2000")]), (Local::Own(Some(Duration::from_secs(2))), Local::AsWhole));
+        assert_eq!(local(&[(bytes, "50")]), (Local::AsWhole, Local::Own(Some(50))));
+        assert_eq!(local(&[(bytes, "-1")]), (Local::AsWhole, Local::Own(None)));
+        assert!(read(&[(age, "-3")]).is_err() && read(&[(bytes, "-3")]).is_err());
+    }
+
+    #[test]
+    fn a_search_of_the_slow_store_always_has_a_limit() {
+        let name = "remote.list.offsets.request.timeout.ms";
+        assert_eq!(read(&[]).unwrap().tier.search_max, Duration::from_secs(30));
+        assert_eq!(read(&[(name, "250")]).unwrap().tier.search_max, Duration::from_millis(250));
+        assert!(read(&[(name, "0")]).is_err());
     }
 
     #[test]
