@@ -217,8 +217,18 @@ impl Core {
         self.fire_timers();
     }
 
-    /// Runs ready tasks until there is none, or up to the bound of a round.
+    /// Runs ready tasks, then one that gave way: its operation reaches the system behind theirs.
     pub(crate) fn run_tasks(&self) {
+        self.run_ready();
+        let next = self.giving_way.borrow_mut().pop_front();
+        if let Some(next) = next {
+            next.wake();
+            self.run_ready();
+        }
+    }
+
+    /// Runs tasks until none is ready, or up to the bound of a run.
+    fn run_ready(&self) {
         self.take_remote();
         let begun = self.now();
         for count in 1..=RUN_TASKS_MAX {
@@ -227,10 +237,6 @@ impl Core {
             if count % RUN_CLOCK_EVERY == 0 && self.now() - begun >= RUN_TIME_MAX {
                 break;
             }
-        }
-        let next = self.giving_way.borrow_mut().pop_front();
-        if let Some(next) = next {
-            next.wake();
         }
         self.flush();
     }

@@ -19,7 +19,7 @@ use sakia_engine::process::{
 };
 use sakia_engine::settings::{Listener, Role, Settings};
 use sakia_engine::tier::TierStore;
-use sakia_io::Threads;
+use sakia_io::{Threads, with_bulk_threads};
 use sakia_metrics::Registry;
 use sakia_remote::store::open::Opened;
 use tracing::{info, warn};
@@ -116,7 +116,7 @@ fn start(settings: &Arc<Settings>) -> Result<Running, Failure> {
     let mut tier = None;
     if settings.tier.enabled {
         let open = || store::open(&settings.tier.url, settings.wal.store_threads);
-        let Opened { store, prefix, .. } = sakia_io::with_bulk_threads(open)?;
+        let Opened { store, prefix, .. } = with_bulk_threads(open)?;
         tier = Some(TierStore { open: Arc::new(move || Rc::new(store.clone())), prefix });
     }
     start_broker(BrokerStart { settings, spawner, store: factory, registry, prefix, confirming, tier })
