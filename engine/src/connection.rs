@@ -28,10 +28,13 @@ use sakia_protocol::codec::Reader;
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader};
 
 use crate::counters::replicas::Waits;
-use crate::limits::{COLD_SEND_STEP_BYTES, LAST_ANSWERS_WAIT, REQUESTS_IN_FLIGHT_MAX, SEND_STALL_MAX, SEND_STEP_BYTES};
+use crate::limits::{
+    COLD_SEND_STEP_BYTES, LAST_ANSWERS_WAIT, REQUESTS_IN_FLIGHT_BYTES_MAX, REQUESTS_IN_FLIGHT_MAX, SEND_STALL_MAX,
+    SEND_STEP_BYTES,
+};
 use crate::queue::Queue;
 use crate::replication::fetch_table::FetchTable;
-use crate::room::Held;
+use crate::room::{Held, Room};
 use crate::select::{Either, either};
 
 use frames::Frames;
@@ -182,6 +185,8 @@ struct Started {
     arrived: Moment,
     notes: Rc<Notes>,
     in_line: Option<Waits>,
+    /// What its frame takes of the room of the connection.
+    held: Held,
     answer: LocalFuture<Response>,
 }
 
@@ -252,6 +257,7 @@ async fn read_requests(
     let mut frames = Frames::new(stream, answers);
     let mut successor = Signal::new();
     let followed = Rc::default();
+    let room = Room::new(REQUESTS_IN_FLIGHT_BYTES_MAX);
     loop {
         let frame = match frames.next(limits).await {
             Ok(frame) => frame,
@@ -265,8 +271,9 @@ async fn read_requests(
             Err(reason) => return Ended::Bad(reason),
         };
         let (key, bytes, notes) = (request.api_key, LENGTH_BYTES + request.frame.len(), request.notes.clone());
+        let Ok(held) = timeout(limits.idle_max, room.take(bytes, bytes)).await else { return Ended::Gone };
         let answer = dispatch.clone().start(request).await;
-        let started = Started { request: key, bytes, arrived, notes, in_line: dispatch.in_line(), answer };
+        let started = Started { request: key, bytes, arrived, notes, in_line: dispatch.in_line(), held, answer };
         // A full queue is a peer that takes no answers; it may be as silent as one that sends nothing.
         match timeout(limits.idle_max, answers.started.push(started)).await {
             Ok(Ok(())) => {}
@@ -307,9 +314,10 @@ async fn write_answers(
     ConnectionLimits { idle_max, .. }: ConnectionLimits,
 ) -> Option<String> {
     let mut free_since = now();
-    while let Some(Started { request, bytes, arrived, notes, in_line, answer }) = answers.started.pop().await {
+    while let Some(Started { request, bytes, arrived, notes, in_line, held, answer }) = answers.started.pop().await {
         drop(in_line);
         let answer = answer.await;
+        drop(held);
         let (ready, length) = (now(), answer.length());
         match answer {
             Response::Pieces(pieces) => {
@@ -418,7 +426,6 @@ mod tests {
     use sakia_protocol::header::encode_request;
 
     use super::*;
-    use crate::room::Room;
 
     /// Answers every request with this many bytes.
     struct Large(usize);
@@ -436,13 +443,7 @@ mod tests {
         const LENGTH: usize = 8 << 20;
         let world = World::new(1);
         let (broker, consumer) = (world.machine("broker"), world.machine("consumer"));
-        let serving = async {
-            let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], 9092))).unwrap();
-            let (stream, _) = listener.accept().await.unwrap();
-            let limits = ConnectionLimits { request_bytes_max: 1 << 20, idle_max: Duration::from_secs(2) };
-            serve(stream, 1, Rc::new(Large(LENGTH)), limits, Rc::default()).await;
-        };
-        let serving = world.spawn_client(&broker, serving);
+        let serving = world.spawn_client(&broker, serve_one(Large(LENGTH), Duration::from_secs(2)));
         world.run_for(Duration::from_millis(10));
         let asking = async {
             let stream = Stream::connect("broker", 9092).await.unwrap();
@@ -464,6 +465,51 @@ mod tests {
         let found = world.block_on(&consumer, Duration::from_secs(60), asking).unwrap();
         assert_eq!(found, (LENGTH, Some(0)));
         drop(serving);
+    }
+
+    /// Takes 100 s for each answer, and counts the requests that were started.
+    struct Slow(Rc<Cell<usize>>);
+
+    impl Dispatch for Slow {
+        fn start(self: Rc<Self>, _request: Request) -> LocalFuture<LocalFuture<Response>> {
+            self.0.set(self.0.get() + 1);
+            let answer: LocalFuture<Response> = Box::pin(async {
+                sakia_io::sleep(Duration::from_secs(100)).await;
+                Response::Silent
+            });
+            Box::pin(std::future::ready(answer))
+        }
+    }
+
+    /// Serves one connection.
+    async fn serve_one(dispatch: impl Dispatch + 'static, idle_max: Duration) {
+        let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], 9092))).unwrap();
+        let (stream, _) = listener.accept().await.unwrap();
+        let limits = ConnectionLimits { request_bytes_max: 100 << 20, idle_max };
+        serve(stream, 1, Rc::new(dispatch), limits, Rc::default()).await;
+    }
+
+    #[test]
+    fn large_requests_are_started_only_as_earlier_ones_are_answered() {
+        let world = World::new(1);
+        let (broker, producer) = (world.machine("broker"), world.machine("producer"));
+        let started = Rc::new(Cell::new(0));
+        let _serving = world.spawn_client(&broker, serve_one(Slow(started.clone()), Duration::from_mins(10)));
+        world.run_for(Duration::from_millis(10));
+        let _sending = world.spawn_client(&producer, async {
+            let stream = Stream::connect("broker", 9092).await.unwrap();
+            // Zeros are the header of a Produce request. The last is larger than all of the room.
+            for len in [2, 2, 2, 6].map(|fifths| REQUESTS_IN_FLIGHT_BYTES_MAX / 5 * fifths) {
+                let frame = [&u32::try_from(len).unwrap().to_be_bytes()[..], &vec![0; len]].concat();
+                stream.send(frame.into()).await.unwrap();
+            }
+            std::future::pending::<()>().await;
+        });
+        let counts = [50, 100, 100, 100].map(|seconds| {
+            world.run_for(Duration::from_secs(seconds));
+            started.get()
+        });
+        assert_eq!(counts, [2, 3, 3, 4]);
     }
 
     #[test]

@@ -7,6 +7,9 @@ use sakia_remote::limits::CONNECTION_IDLE_MAX;
 /// Requests of one connection that are started and not answered. At the bound reading pauses (back-pressure by TCP).
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 32;
 
+/// Bytes of these requests; a larger one is started alone. At it: the next one waits, and nothing behind it is read.
+pub const REQUESTS_IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
+
 /// How long answers under way may take once a peer has sent something we refuse. Then the connection is closed without
 /// them: a waiting fetch must not keep it.
 pub const LAST_ANSWERS_WAIT: Duration = Duration::from_millis(500);
