@@ -1,9 +1,10 @@
 //! `behind`: how fast a follower that was away gets what it lacks, beside what its disk takes in a row.
 //!
 //! Its broker is killed, and the leader goes on taking records, which go into the bucket. Once the broker is back, time counts from its first
-//! record until it is in sync. Before and after, the same disk takes as many bytes one after the other, past the page cache.
+//! record until it is in sync, and all is synced. Before and after, the same disk takes as many bytes one after the other, past the page cache and synced in the
+//! end, as segments are.
 //!
-//! Leader and bucket share disk and processors with the follower here: where it has its own, it gets on faster.
+//! Leader and bucket share the processors with the follower here: where it has its own, it gets on faster.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use crate::counts;
 use crate::failure::Failure;
 use crate::figures::{self, Figure, Target};
 use crate::places::Places;
-use crate::process::output_of;
+use crate::process::{output_of, sync};
 use crate::producer_perf;
 use crate::results;
 use crate::side::Side;
@@ -27,6 +28,8 @@ use crate::through_bucket::topic_at;
 use crate::wire::Leader;
 
 const RECORD_BYTES: u32 = 2_000;
+/// Up to so much the bucket keeps in memory; more shares the disk with the follower.
+const IN_MEMORY_MB_MAX: u32 = 4_000;
 /// Clients begin with the first broker, so the other one is away.
 const LEADER: i32 = 1;
 const FOLLOWER: i32 = 2;
@@ -53,17 +56,22 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let places = &arguments.places;
     cluster::jars(&places.libs())?;
-    let mut cluster = Cluster::sakia(&places.sakia(), &places.data(), places.port_base, &[])?;
+    let megabytes = arguments.rate * arguments.seconds;
+    let mut cluster = match megabytes {
+        ..=IN_MEMORY_MB_MAX => Cluster::sakia_apart(places, &[])?,
+        _ => Cluster::sakia(&places.sakia(), &places.data(), places.port_base, &[])?,
+    };
     let leader = Leader { node: LEADER, address: cluster.bootstrap() };
     let topic = topic_at(&mut cluster.client()?, leader, "behind", Side::Objects.topic_configs())?;
     cluster.kill_broker(FOLLOWER)?;
     write(arguments, &cluster, &topic)?;
-    let megabytes = arguments.rate * arguments.seconds;
     let disk_before = in_a_row(cluster.folder(), megabytes)?;
     cluster.restart_broker(&places.sakia(), FOLLOWER)?;
     let (leaders_page, followers_page) = cluster.pages().split_at(1);
     let began = first_record(followers_page)?;
     wait_in_sync(&cluster, &topic)?;
+    // Its last segment, too.
+    sync()?;
     let took = began.elapsed();
     let from_leader = counts::read(leaders_page)?.get("replication_bytes").copied().unwrap_or_default();
     let disk_after = in_a_row(cluster.folder(), megabytes)?;
@@ -116,11 +124,14 @@ fn write(arguments: &Arguments, cluster: &Cluster, topic: &str) -> Result<(), Fa
 fn in_a_row(folder: &Path, megabytes: u32) -> Result<f64, Failure> {
     let file = folder.join("in-a-row");
     let (to, count) = (format!("of={}", file.display()), format!("count={megabytes}"));
-    let words = ["dd", "if=/dev/zero", &to, "bs=1M", &count, "oflag=direct", "status=none"].map(str::to_owned);
+    let words = ["dd", "if=/dev/zero", &to, "bs=1M", &count, "oflag=direct", "conv=fdatasync", "status=none"]
+        .map(str::to_owned);
+    sync()?;
     let began = Instant::now();
     output_of(&words, WRITTEN_WITHIN)?;
     let took = began.elapsed();
     fs::remove_file(&file).map_err(|error| Failure::of(file.display(), error))?;
+    sync()?;
     Ok(f64::from(megabytes) * f64::from(1 << 20) / 1e6 / took.as_secs_f64())
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct Places {
     data: Option<PathBuf>,
     /// Logs and bucket lie in memory (/dev/shm, Linux 6.6): shows what is left without the disk, which all processes share here
     #[arg(long, conflicts_with = "data")]
-    pub(crate) in_memory: bool,
+    in_memory: bool,
     /// First port; 3000 above it are used
     #[arg(long, default_value_t = 28_000, value_parser = clap::value_parser!(u16).range(1024..=60_000))]
     pub(crate) port_base: u16,
@@ -39,8 +39,7 @@ impl Places {
     }
 
     pub(crate) fn data(&self) -> PathBuf {
-        let name = format!("perf-{}", std::process::id());
-        if self.in_memory { PathBuf::from("/dev/shm").join(name) } else { or(self.data.as_ref(), &name) }
+        if self.in_memory { in_memory("perf") } else { or(self.data.as_ref(), &format!("perf-{}", std::process::id())) }
     }
 
     /// Where lines of results are kept, if they are.
@@ -56,6 +55,11 @@ impl Drop for Emptied {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir(&self.0);
     }
+}
+
+/// A folder of this run that no disk has.
+pub(crate) fn in_memory(name: &str) -> PathBuf {
+    PathBuf::from(format!("/dev/shm/sakia-{name}-{}", std::process::id()))
 }
 
 fn or(path: Option<&PathBuf>, below_target: &str) -> PathBuf {

@@ -147,6 +147,11 @@ fn let_yield(options: &[&str], id: &str) {
     let _ = Command::new(CHRT).args(options).args(["--idle", "--pid", "0", id]).status();
 }
 
+/// Waits until the disks have everything that was written so far, their own caches included.
+pub(crate) fn sync() -> Result<(), Failure> {
+    output_of(&["sync".to_owned()], Duration::from_mins(10)).map(drop)
+}
+
 /// Runs a program to its end and gives its standard output.
 pub(crate) fn output_of(words: &[String], limit: Duration) -> Result<String, Failure> {
     let (program, arguments) = words.split_first().expect("a command has a program");

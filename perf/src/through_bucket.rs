@@ -71,8 +71,7 @@ struct Reading {
 /// Runs it and prints the table.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let places = &arguments.places;
-    let overrides = if places.in_memory { SHORT_LIVED } else { &[] };
-    let cluster = Cluster::sakia(&places.sakia(), &places.data(), places.port_base, overrides)?;
+    let cluster = Cluster::sakia_apart(places, SHORT_LIVED)?;
     let mut client = cluster.client()?;
     client.create_topic("load", Side::Objects.topic_configs())?;
     let leader = client.leader_of("load")?;

@@ -24,7 +24,7 @@ use crate::end_to_end::{self, Pace, ReadAt};
 use crate::failure::Failure;
 use crate::figures::{self, Figure, Target};
 use crate::places::Places;
-use crate::process::{let_thread_yield, output_of};
+use crate::process::{let_thread_yield, sync};
 use crate::producer_perf;
 use crate::results::{self, Quantiles};
 use crate::table::median;
@@ -223,7 +223,7 @@ fn turns(
     // All turns meet the same cluster, and a disk that has nothing left to write.
     let hot = (0..=arguments.turns * 2).map(|turn| topic_at(client, leader, &format!("hot-{turn}"), HOT));
     let hot = hot.collect::<Result<Vec<_>, _>>()?;
-    output_of(&["sync".to_owned()], LEAVES_WITHIN)?;
+    sync()?;
     for (turn, topic) in hot.iter().enumerate() {
         let readers = if turn % 2 == 0 { 0 } else { COLD_READERS };
         let (latencies, read) = beside(readers, leader, topics, || end_to_end::run(leader, topic, pace))?;

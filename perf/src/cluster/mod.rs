@@ -14,6 +14,7 @@ pub(crate) use kafka::jars;
 use serde_json::Value;
 
 use crate::failure::Failure;
+use crate::places::{Places, in_memory};
 use crate::process::{Process, let_process_yield};
 use crate::usage::{Meter, Usage};
 use crate::wire::Client;
@@ -26,6 +27,8 @@ pub(crate) struct Cluster {
     /// In the order in which they are to end.
     processes: Vec<Process>,
     folder: Folder,
+    /// Of the bucket, where that lies elsewhere.
+    bucket_folder: Option<Folder>,
     /// What its processes write about themselves, below the folder.
     logs: &'static [&'static str],
     /// Pid of each member: `broker 1`, `broker 2`, `controller 3`, `bucket`.
@@ -50,6 +53,16 @@ impl Cluster {
     /// Sakia, by `sakia dev` with these arguments.
     pub(crate) fn sakia(binary: &Path, folder: &Path, port_base: u16, arguments: &[&str]) -> Result<Self, Failure> {
         sakia::start(binary, folder, port_base, arguments)
+    }
+
+    /// The same with a bucket that keeps its objects in memory: elsewhere it does not share a disk with brokers either.
+    pub(crate) fn sakia_apart(places: &Places, arguments: &[&str]) -> Result<Self, Failure> {
+        let folder = Folder(in_memory("bucket"));
+        let option = format!("--bucket-data={}", folder.0.display());
+        let mut cluster =
+            Self::sakia(&places.sakia(), &places.data(), places.port_base, &[arguments, &[&option]].concat())?;
+        cluster.bucket_folder = Some(folder);
+        Ok(cluster)
     }
 
     /// Apache Kafka from a folder of jars.

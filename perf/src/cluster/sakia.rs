@@ -47,6 +47,7 @@ pub(super) fn start(binary: &Path, folder: &Path, port_base: u16, arguments: &[&
     let mut cluster = Cluster {
         processes: vec![process],
         folder: guard,
+        bucket_folder: None,
         logs: &[".", "data/logs"],
         pids,
         bootstrap: brokers[0],

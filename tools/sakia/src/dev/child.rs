@@ -32,7 +32,9 @@ impl Process {
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
         match member {
             Member::Bucket => {
-                command.arg("bucket").arg("--data").arg(layout.folder(member));
+                // Below what was named, which may hold other things.
+                let folder = arguments.bucket_data.as_ref().map(|named| named.join("sakia-bucket"));
+                command.arg("bucket").arg("--data").arg(folder.unwrap_or_else(|| layout.folder(member)));
                 command.args(["--port", &layout.port(member).to_string()]);
                 command.args(["--put-latency", &arguments.put_latency.to_string()]);
                 command.args(["--get-latency", &arguments.get_latency.to_string()]);

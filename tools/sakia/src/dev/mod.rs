@@ -48,6 +48,9 @@ pub(crate) struct DevArguments {
     /// Folder of everything that is kept
     #[arg(long, default_value = "./sakia-dev-data", value_name = "FOLDER")]
     data: PathBuf,
+    /// Folder of the bucket's objects instead, so that it does not share a disk with the brokers; --fresh leaves it alone
+    #[arg(long, value_name = "FOLDER")]
+    bucket_data: Option<PathBuf>,
     /// Starts anew: what an earlier `sakia dev` kept in its folder is deleted
     #[arg(long)]
     fresh: bool,
