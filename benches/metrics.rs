@@ -66,7 +66,8 @@ fn page_of_a_large_broker() -> bool {
 
 /// Counting for whom the slow store is read: what one GET costs, and all of the test's load.
 fn who_pays() -> bool {
-    let costs = ClientCosts::new(ClientFamilies::new(&Registry::new()), 1_000, S3_STANDARD);
+    let registry = Registry::new();
+    let costs = ClientCosts::new(ClientFamilies::new(&registry), 1_000, S3_STANDARD);
     let clients: Vec<String> = (0..1_000).map(|number| format!("client-{number}")).collect();
     let count = |client: &str| {
         costs.sent(client, "orders");
@@ -85,7 +86,14 @@ fn who_pays() -> bool {
     #[expect(clippy::cast_precision_loss, reason = "a rate")]
     let gets = READ_BYTES as f64 / TIER_PART_BYTES as f64;
     let is_quick = holds("a GET for somebody known", known.median / 1e3, 10.0, "µs");
-    holds("50 groups at 10 MB/s each, of a processor", known.median * gets / 1e7, 0.1, "%") && is_quick
+    let is_cheap = holds("50 groups at 10 MB/s each, of a processor", known.median * gets / 1e7, 0.1, "%");
+    let mut page = String::new();
+    time("page of these 1,000", Per::Step, || {
+        page.clear();
+        registry.render(&mut page);
+        black_box(page.len());
+    });
+    is_quick && is_cheap
 }
 
 fn of_a_large_broker() -> Registry {
