@@ -235,11 +235,9 @@ impl Partition {
                 let pending = self.copied_end().or_else(|| nothing_copied.then(|| self.log.start()));
                 self.at(None, pending.filter(|_| self.is_tiered()).map(|pending| pending.max(self.log.start())))
             }
-            Question::OffsetFor { timestamp: LARGEST, search, .. } => {
-                self.search(shard, TimestampQuery::Max, &search).await
-            }
-            Question::OffsetFor { timestamp, search, .. } => {
-                self.search(shard, TimestampQuery::At(timestamp), &search).await
+            Question::OffsetFor { timestamp, isolation, search } => {
+                let query = if timestamp == LARGEST { TimestampQuery::Max } else { TimestampQuery::At(timestamp) };
+                self.search(shard, query, isolation, &search).await
             }
         }
     }
@@ -256,13 +254,19 @@ impl Partition {
         LogAnswer::Offset { timestamp: None, offset: Some(self.seen_below(leader.high_watermark(), isolation)), epoch }
     }
 
-    async fn search(self: &Rc<Self>, shard: &Rc<Shard>, query: TimestampQuery, search: &TierSearch) -> LogAnswer {
+    async fn search(
+        self: &Rc<Self>,
+        shard: &Rc<Shard>,
+        query: TimestampQuery,
+        isolation: Isolation,
+        search: &TierSearch,
+    ) -> LogAnswer {
         if self.log.lacks_older() {
             // The first record may be among those that come back: clients ask again.
             return LogAnswer::Refused(Refusal::code(ErrorCode::OffsetNotAvailable));
         }
         // Here first: what leaves this disk meanwhile is found in the store.
-        let here = self.log.offset_for_timestamp(query, self.high_watermark.get()).await;
+        let here = self.log.offset_for_timestamp(query, self.seen_below(self.high_watermark.get(), isolation)).await;
         let older = match (query, &here) {
             (TimestampQuery::At(timestamp_ms), _) => self.search_tier(shard, query, timestamp_ms, search).await,
             // Of equal ones the first counts.

@@ -15,9 +15,9 @@ use crate::messages::ReadResult;
 use crate::tier::transactions::Transactions;
 
 impl Partition {
-    /// The last stable offset, where so much is committed: no transaction is open below it.
+    /// The last stable offset, where so much is committed: no transaction is open below it, but one whose first records were deleted.
     pub(super) fn stable_below(&self, committed: Offset) -> Offset {
-        self.log.first_open_transaction().map_or(committed, |open| open.min(committed))
+        self.log.first_open_transaction().map_or(committed, |open| open.max(self.log.start()).min(committed))
     }
 
     /// A row of batches with the aborted transactions among them; without any while the end of one is not committed.
