@@ -56,7 +56,7 @@ impl TierWork {
             reads_put_off: registry.gauges(by_shard(
                 "kafka_log_remote_remotestoragethreadpool_remotelogreadertaskqueuesize",
                 "kafka.log.remote:type=RemoteStorageThreadPool,name=RemoteLogReaderTaskQueueSize",
-                "Parts of segments that readers asked for in the last second and that wait for room in memory, or for the quota.",
+                "Parts of segments that readers asked for and that wait for room in memory, or for the quota.",
             )),
             reads_idle: idle(
                 "kafka_log_remote_remotestoragethreadpool_remotelogreaderavgidle_percent",

@@ -36,12 +36,16 @@ pub const TIER_SWEEP_EVERY: Duration = Duration::from_hours(24);
 /// Searches of the slow store by time that one shard runs at once; further ones wait.
 pub const TIER_SEARCHES_MAX: usize = 4;
 
-/// How long a part that was read ahead, or for somebody who waits, stays for whoever asked for it, whatever others need.
+/// How long a part that was read ahead, or for somebody who waits, stays for whoever asked for it, whatever others need; and how long
+/// one keeps its place in line without being asked for again.
 pub const TIER_UNREAD_KEPT: Duration = Duration::from_secs(10);
 
-/// Pieces of one shard whose readers are woken once there is room for them, and quota. At it: whoever needs a further one asks again when his
+/// Pieces of one shard that wait in line for room or quota. At it: whoever needs a further one asks again when his
 /// fetch is over.
 pub const TIER_STALLED_MAX: usize = 1024;
+
+/// How long a part of which somebody has got the beginning stays for his next fetch. Longer would hold up those who read here and there.
+pub const TIER_BEGUN_KEPT: Duration = Duration::from_secs(2);
 
 /// How long one request to the slow store is tried.
 pub const TIER_PATIENCE: Duration = Duration::from_secs(30);

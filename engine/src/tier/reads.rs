@@ -2,12 +2,12 @@
 //!
 //! Path: a read asks for a piece → it is here, or its GET begins and the asker comes again when it has arrived. Nobody waits for the store
 //! here: a fetch that runs out of time finds the piece at the next one, and it is read and paid for once. Contents are looked for on the
-//! disk first (`files`). Where room or quota is lacking nothing begins, and the asker comes again when they are there.
+//! disk first (`files`). Where room or quota is lacking pieces wait in line, and nothing is read ahead.
 //! Invariant: a piece is given only if its checksum is what was written, and taken for lost only if the store says so, or gives something else
 //! twice. What is held has a bound; the piece not asked for longest goes first.
 
-use std::cell::{LazyCell, OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::{OnceCell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use tracing::warn;
 
 use super::files::ContentsFiles;
 use super::index::Tiered;
-use super::limits::{TIER_STALLED_MAX, TIER_UNREAD_KEPT};
+use super::limits::{TIER_BEGUN_KEPT, TIER_STALLED_MAX, TIER_UNREAD_KEPT};
 use super::patiently;
 use super::quota::Quota;
 use crate::counters::TierReadCounters;
@@ -34,6 +34,9 @@ const FAILED_KEPT: Duration = Duration::from_secs(10);
 
 /// What remembering that counts for the bound.
 const FAILED_BYTES: usize = 128;
+
+/// Parts leave one in so many bytes of the room to contents: without those nobody could finish the parts that fill it.
+const LEFT_TO_CONTENTS: usize = 64;
 
 /// Between looks for room and quota while readers wait for them: both also come by time alone.
 const STALLED_LOOK: Duration = Duration::from_millis(10);
@@ -76,23 +79,23 @@ struct Slot {
     what: What,
     /// Bytes that count for the bound.
     length: usize,
-    /// Since when it is here.
-    since: Duration,
-    /// Whether somebody has got it.
-    was_taken: bool,
+    /// Until when somebody counts on it: what is thrown away before he has all of it is paid for twice.
+    kept_until: Duration,
 }
 
 impl Slot {
     /// Whether it may give its room to another piece.
     fn is_idle(&self, at: Duration) -> bool {
-        !matches!(self.what, What::Reading(_)) && (self.was_taken || self.since < at.saturating_sub(TIER_UNREAD_KEPT))
+        !matches!(self.what, What::Reading(_)) && self.kept_until <= at
     }
 }
 
 /// A piece that somebody waits for, and that could not begin to be read.
 struct Stalled {
-    length: usize,
+    order: Order,
     wake: Wake,
+    /// When it was asked for last.
+    asked_at: Duration,
 }
 
 #[derive(Default)]
@@ -102,10 +105,8 @@ struct Held {
     bytes: usize,
     /// Those of them that are on their way.
     reading: usize,
-    /// What was asked for since the last look and waits for room, or for the quota: no more than readers ask for in that time.
-    put_off: BTreeSet<Name>,
-    /// While there is one, `wake_stalled` runs; nobody else takes them out.
-    stalled: BTreeMap<Name, Stalled>,
+    /// In the order in which they were first asked for. While there is one, `serve_line` runs; nobody else takes them out.
+    stalled: VecDeque<Stalled>,
 }
 
 /// The slow store as the readers of one shard see it.
@@ -204,7 +205,7 @@ impl TierReads {
         Got::Awaited
     }
 
-    /// The bytes of one part.
+    /// The bytes of one part. It stays for the next fetch, unless its reader is [done with it](Self::leave_part).
     pub fn part(self: &Rc<Self>, place: PartPlace<'_>, payer: &Payer, arrived: impl FnOnce() + 'static) -> Got<Bytes> {
         let name = (place.tiered.segment.id, Piece::Part(place.number));
         match self.held.borrow_mut().find(name) {
@@ -216,6 +217,13 @@ impl TierReads {
         }
         self.order(self.part_order(place, payer), Some(Box::new(arrived)));
         Got::Awaited
+    }
+
+    /// A reader has all that he wants of a part: it stays only while nothing else needs its room.
+    pub fn leave_part(&self, segment: Uuid, number: usize) {
+        if let Some(slot) = self.held.borrow_mut().slots.get_mut(&(segment, Piece::Part(number))) {
+            slot.kept_until = Duration::ZERO;
+        }
     }
 
     /// Which parts a segment has, if that is in memory; else it begins to be read, and nobody is told when it has arrived.
@@ -262,24 +270,36 @@ impl TierReads {
         Order { key: *key, name, object, length, crc32c: Some(part.crc32c), payer: payer.clone() }
     }
 
-    /// Reads a piece in the background, if there is room for it, and records are within the quota.
+    /// Reads a piece now, or in its turn if somebody waits for it. No part overtakes those in line.
     fn order(self: &Rc<Self>, order: Order, wake: Option<Wake>) {
-        let is_part = matches!(order.name, (_, Piece::Part(_)));
-        let at = now().as_duration();
-        let wait = if is_part { self.quota.wait(at) } else { Duration::ZERO };
-        if !wait.is_zero() {
+        let (at, is_part) = (now().as_duration(), order.name.1 != Piece::Contents);
+        let wait = self.quota.wait(at);
+        if is_part && !wait.is_zero() {
             order.payer.counters.work.read_throttle.record(wait, at);
         }
-        if !wait.is_zero() || !self.held.borrow_mut().make_room(order.name, order.length, self.bytes_max) {
-            self.held.borrow_mut().put_off.insert(order.name);
-            if let Some(wake) = wake {
-                self.stall(order.name, Stalled { length: order.length, wake });
-            }
-            return;
+        let is_next = !is_part || self.held.borrow().stalled.is_empty();
+        if is_next && self.admit(&order) {
+            self.start(order, wake);
+        } else if let Some(wake) = wake {
+            self.stall(Stalled { order, wake, asked_at: at });
         }
-        if is_part {
+    }
+
+    /// Takes room for a piece, and for records their share of the quota; `false` if one of them is lacking.
+    fn admit(&self, order: &Order) -> bool {
+        let (at, mut held) = (now().as_duration(), self.held.borrow_mut());
+        if order.name.1 == Piece::Contents {
+            return held.make_room(order.name, order.length, self.bytes_max);
+        }
+        let bytes_max = self.bytes_max - self.bytes_max / LEFT_TO_CONTENTS;
+        let is_admitted = self.quota.wait(at).is_zero() && held.make_room(order.name, order.length, bytes_max);
+        if is_admitted {
             self.quota.add(order.length, at);
         }
+        is_admitted
+    }
+
+    fn start(self: &Rc<Self>, order: Order, wake: Option<Wake>) {
         let reads = self.clone();
         spawn(Class::Foreground, async move {
             let what = reads.read(&order).await;
@@ -289,51 +309,43 @@ impl TierReads {
         .detach();
     }
 
-    /// Remembers who waits for room or quota: one for each piece, as in [`waits`].
-    fn stall(self: &Rc<Self>, name: Name, stalled: Stalled) {
-        let mut held = self.held.borrow_mut();
-        if held.stalled.is_empty() {
-            spawn(Class::Background, self.clone().wake_stalled()).detach();
+    /// Puts a piece in line; one that is there keeps its place. One waker for each is enough, as in [`waits`].
+    fn stall(self: &Rc<Self>, stalled: Stalled) {
+        let line = &mut self.held.borrow_mut().stalled;
+        if line.is_empty() {
+            spawn(Class::Background, self.clone().serve_line()).detach();
         }
-        if held.stalled.len() < TIER_STALLED_MAX {
-            held.stalled.insert(name, stalled);
-        }
-    }
-
-    /// Wakes those who would not ask in vain any more, until nobody is left. Nothing is read for them here: they may be gone.
-    async fn wake_stalled(self: Rc<Self>) {
-        let mut is_over = false;
-        while !is_over {
-            sleep(STALLED_LOOK).await;
-            let ready = self.take_ready();
-            is_over = self.held.borrow().stalled.is_empty();
-            ready.into_iter().for_each(|wake| wake());
+        if let Some(known) = line.iter_mut().find(|known| known.order.name == stalled.order.name) {
+            *known = stalled;
+        } else if line.len() < TIER_STALLED_MAX {
+            line.push_back(stalled);
         }
     }
 
-    /// Of stalled pieces those that may be read now, or that somebody else has begun to read.
-    fn take_ready(&self) -> Vec<Wake> {
-        let at = now().as_duration();
-        let has_quota = self.quota.wait(at).is_zero();
-        let mut held = self.held.borrow_mut();
-        let Held { slots, stalled, .. } = &mut *held;
-        // Not added up while the quota alone keeps all of them waiting.
-        let needed =
-            LazyCell::new(|| slots.values().filter(|slot| !slot.is_idle(at)).map(|slot| slot.length).sum::<usize>());
-        let fits = |length: usize| *needed == 0 || *needed + length <= self.bytes_max;
-        let ready = stalled.extract_if(.., |name, piece| {
-            slots.contains_key(name) || ((has_quota || name.1 == Piece::Contents) && fits(piece.length))
-        });
-        ready.map(|(_, piece)| piece.wake).collect()
+    /// Reads the pieces in line as room and quota come, until none is left.
+    async fn serve_line(self: Rc<Self>) {
+        loop {
+            let Some(first) = self.held.borrow_mut().stalled.pop_front() else { return };
+            let may_be_gone = now().as_duration() > first.asked_at + TIER_UNREAD_KEPT;
+            if may_be_gone || self.held.borrow().slots.contains_key(&first.order.name) {
+                // Nobody pays for a reader who has left; one who is there asks again.
+                (first.wake)();
+            } else if self.admit(&first.order) {
+                self.start(first.order, Some(first.wake));
+            } else {
+                self.held.borrow_mut().stalled.push_front(first);
+                sleep(STALLED_LOOK).await;
+            }
+        }
     }
 
-    /// How many pieces waited to be read since the last look, and which part of the room is not taken by those that are on their way.
+    /// How many pieces wait to be read, and which part of the room is not taken by those that are on their way.
     #[must_use]
     pub fn load(&self) -> (usize, f64) {
-        let mut held = self.held.borrow_mut();
+        let held = self.held.borrow();
         #[expect(clippy::cast_precision_loss, reason = "a share of bytes in memory")]
         let taken = held.reading as f64 / self.bytes_max as f64;
-        (std::mem::take(&mut held.put_off).len(), 1.0 - taken)
+        (held.stalled.len(), 1.0 - taken)
     }
 
     /// `None`: the store could not be asked; whoever wants the piece begins again.
@@ -355,7 +367,7 @@ impl TierReads {
                 Some(What::Refused(now().as_duration()))
             }
             Err(error) => {
-                warn!(object = %order.object, "records in the slow store cannot be read: {error}");
+                warn!(topic = %order.payer.topic, partition = %order.key.partition, object = %order.object, "records in the slow store cannot be read: {error}");
                 Some(What::Lost(now().as_duration()))
             }
         }
@@ -424,22 +436,28 @@ impl Held {
         }
         let slot = self.slots.get_mut(&name)?;
         self.recency.touch(&name);
-        slot.was_taken |= !matches!(slot.what, What::Reading(_));
+        let is_part = matches!(slot.what, What::Part(_));
+        slot.kept_until = if is_part { now().as_duration() + TIER_BEGUN_KEPT } else { Duration::ZERO };
         Some(&mut slot.what)
     }
 
-    /// Makes room for a piece that is to be read; `false` if others need it that are being read, or wait for whoever asked for them: what is
-    /// thrown away unread is paid for twice.
+    /// Makes room for a piece that is to be read; `false`, and nothing goes, if others count on too much of it. One that is larger than all of
+    /// the room has it alone.
     fn make_room(&mut self, name: Name, length: usize, bytes_max: usize) -> bool {
-        while self.bytes + length > bytes_max && !self.slots.is_empty() {
-            let at = now().as_duration();
-            let is_idle = |name: &&Name| self.slots[*name].is_idle(at);
-            let Some(oldest) = self.recency.oldest_first().find(is_idle).copied() else { return false };
-            self.remove(oldest);
+        let at = now().as_duration();
+        let (mut staying, mut going) = (self.bytes, Vec::new());
+        let mut idle = self.recency.oldest_first().filter(|name| self.slots[*name].is_idle(at));
+        while staying > bytes_max.saturating_sub(length) {
+            let Some(oldest) = idle.next() else { return false };
+            staying -= self.slots[oldest].length;
+            going.push(*oldest);
+        }
+        drop(idle);
+        for name in going {
+            self.remove(name);
         }
         self.insert(name, What::Reading(None), length);
         self.reading += length;
-        self.put_off.remove(&name);
         true
     }
 
@@ -459,8 +477,8 @@ impl Held {
 
     fn insert(&mut self, name: Name, what: What, length: usize) {
         self.bytes += length;
-        let since = now().as_duration();
-        self.slots.insert(name, Slot { what, length, since, was_taken: false });
+        let kept_until = now().as_duration() + TIER_UNREAD_KEPT;
+        self.slots.insert(name, Slot { what, length, kept_until });
         self.recency.touch(&name);
     }
 

@@ -16,7 +16,7 @@ use sakia_io::{now, sleep, timeout};
 use sakia_metrics::label_value;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
-use sakia_protocol::ids::{LeaderEpoch, Offset};
+use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::tier::{Contents, TierEvent};
 
 use super::Partition;
@@ -46,6 +46,8 @@ pub(super) enum FromTier {
 /// A part that is in memory.
 struct HeldPart {
     bytes: Bytes,
+    /// Its segment, and its number there.
+    name: (Uuid, usize),
     /// Of its segment.
     contents: Rc<Contents>,
     /// The offset behind it.
@@ -190,24 +192,25 @@ impl Partition {
             return awaited();
         }
         while wanted.from < self.log.local_start() && wanted.from < wanted.below {
-            let HeldPart { bytes, contents, next, agreed } = match self.part_at(tier, &payer, wanted.from) {
-                Ok(Some(Got::Here(part))) => part,
-                Ok(Some(Got::Awaited)) if records.is_empty() => return awaited(),
-                Ok(Some(Got::Lost)) if records.is_empty() => {
-                    return FromTier::Row(Box::new(ReadResult::error(row, ErrorCode::KafkaStorageError)));
-                }
-                Ok(Some(Got::Awaited | Got::Lost)) => break,
-                // Compaction may have left gaps, also at a segment's end.
-                Err(next) => {
-                    wanted.from = next;
-                    continue;
-                }
-                // An event that says where these records are has not come yet.
-                Ok(None) if records.is_empty() => {
-                    return self.left_to_leader(shard, row, consumer, wanted.from).unwrap_or_else(awaited);
-                }
-                Ok(None) => break,
-            };
+            let HeldPart { bytes, name: (segment, number), contents, next, agreed } =
+                match self.part_at(tier, &payer, wanted.from) {
+                    Ok(Some(Got::Here(part))) => part,
+                    Ok(Some(Got::Awaited)) if records.is_empty() => return awaited(),
+                    Ok(Some(Got::Lost)) if records.is_empty() => {
+                        return FromTier::Row(Box::new(ReadResult::error(row, ErrorCode::KafkaStorageError)));
+                    }
+                    Ok(Some(Got::Awaited | Got::Lost)) => break,
+                    // Compaction may have left gaps, also at a segment's end.
+                    Err(next) => {
+                        wanted.from = next;
+                        continue;
+                    }
+                    // An event that says where these records are has not come yet.
+                    Ok(None) if records.is_empty() => {
+                        return self.left_to_leader(shard, row, consumer, wanted.from).unwrap_or_else(awaited);
+                    }
+                    Ok(None) => break,
+                };
             // Later leaders may have gone on from before the segment's end.
             match select(&bytes, Wanted { below: wanted.below.min(agreed), ..wanted }) {
                 Found::Nothing => wanted.from = next,
@@ -225,6 +228,9 @@ impl Partition {
                     wanted.from = next;
                     records.push(bytes.slice(range));
                 }
+            }
+            if wanted.from >= next {
+                tier.reads.leave_part(segment, number);
             }
         }
         match records.is_empty() && wanted.from < wanted.below {
@@ -266,7 +272,7 @@ impl Partition {
         Ok(Some(match part {
             Got::Here(bytes) => {
                 let next = contents.parts[number].next.min(agreed);
-                Got::Here(HeldPart { bytes, contents, next, agreed })
+                Got::Here(HeldPart { bytes, name: (tiered.segment.id, number), contents, next, agreed })
             }
             Got::Awaited => Got::Awaited,
             Got::Lost => Got::Lost,
@@ -416,6 +422,7 @@ impl Partition {
         for number in first..contents.parts.len() {
             let place = PartPlace { key, tiered, contents: &contents, number };
             let bytes = arrived(|| reads.part(place, payer, self.arrival())).await?;
+            reads.leave_part(tiered.segment.id, place.number);
             let found = search_batches(&bytes, timestamp_ms, self.log.start());
             if let Some(found) = found.map_err(|_| ErrorCode::CorruptMessage)? {
                 return Ok(Some(found));

@@ -67,6 +67,11 @@ impl Rig {
     }
 
     fn take(&self, number: usize) {
+        self.take_some(number);
+        self.reads.leave_part(self.tiered.segment.id, number);
+    }
+
+    fn take_some(&self, number: usize) {
         assert!(matches!(self.reads.part(self.place(number), &self.payer, || ()), Got::Here(_)));
     }
 
@@ -113,7 +118,7 @@ fn who_found_no_room_is_woken_when_another_has_taken_his_part() {
         assert!(!is_woken(&third, 10 * SOON).await, "what nobody has got yet stays");
         rig.take(1);
         assert!(is_woken(&third, SOON).await);
-        rig.read(2).await;
+        rig.take(2);
         assert_eq!(rig.holds(), [true, false, true]);
     });
 }
@@ -125,9 +130,11 @@ fn parts_that_nobody_takes_give_way_in_time_and_those_who_wait_have_a_bound() {
         let signals: Vec<Signal> = (0..rig.contents.parts.len()).map(|number| rig.ask(number)).collect();
         assert_eq!(rig.reads.held.borrow().stalled.len(), TIER_STALLED_MAX);
         assert!(!is_woken(&signals[2], TIER_UNREAD_KEPT - SOON).await);
-        assert!(is_woken(&signals[2], 2 * SOON).await);
+        let again = rig.ask(2);
+        assert!(is_woken(&again, 3 * SOON).await);
+        rig.take(2);
         assert!(rig.reads.held.borrow().stalled.is_empty());
-        rig.read(2).await;
+        assert_eq!(rig.payer.counters.requests.value(), 3, "nothing is read for those who never asked again");
     });
 }
 
@@ -141,7 +148,36 @@ fn who_was_beyond_the_quota_is_woken_when_it_lets_him_read() {
             let signal = rig.ask(number);
             assert!(!is_woken(&signal, Duration::from_secs(1) - SOON).await);
             assert!(is_woken(&signal, 2 * SOON).await);
-            rig.read(number).await;
+            rig.take(number);
         }
+    });
+}
+
+#[test]
+fn a_part_stays_from_one_fetch_of_it_to_the_next() {
+    run(async {
+        let rig = Rig::new(NO_QUOTA);
+        let [_, _, third] = [0, 1, 2].map(|number| rig.ask(number));
+        for _ in 0..4 {
+            assert!(!is_woken(&third, TIER_BEGUN_KEPT / 2).await);
+            rig.take_some(0);
+            rig.take_some(1);
+        }
+        assert!(is_woken(&third, TIER_BEGUN_KEPT + SOON).await, "their readers have left");
+        assert_eq!(rig.payer.counters.requests.value(), 3);
+    });
+}
+
+#[test]
+fn the_quota_goes_to_who_asked_first_however_often_others_ask() {
+    run(async {
+        let rig = Rig::new(9);
+        rig.read(0).await;
+        let first = rig.ask(2);
+        while !is_woken(&first, Duration::from_millis(1)).await {
+            rig.reads.begin_part(rig.place(1), &rig.payer);
+            rig.ask(1);
+        }
+        assert_eq!(rig.holds(), [true, false, true]);
     });
 }
