@@ -303,12 +303,34 @@ fn status(tiers: &[Tier], shown: &Shown) -> Result<(), Failure> {
         let mut rows = vec![row(titles)];
         rows.extend(tiers.iter().map(|tier| {
             let segments = tier.segments();
-            let first = segments.first().map(|first| first.segment.base.get());
-            let offsets = format!("{}..{}", or_none(first), or_none(tier.end().map(Offset::get)));
+            let offsets =
+                stretches(segments.iter().map(|tiered| (tiered.segment.base.get(), tiered.segment.next.get())));
             let (number, unfinished) = (tier.key.partition.get(), tier.index.len() - segments.len());
-            let mib = bytes_of(tier) >> 20;
+            let mib = format!("{}.{}", bytes_of(tier) >> 20, ((bytes_of(tier) * 10) >> 20) % 10);
             row([&tier.topic, &number, &segments.len(), &unfinished, &mib, &offsets, &or_none(tier.local_start)])
         }));
         table(&rows)
     })
+}
+
+/// The offsets of segments, which come by their first, so that holes show.
+fn stretches(segments: impl Iterator<Item = (i64, i64)>) -> String {
+    let mut joined: Vec<(i64, i64)> = Vec::new();
+    for (base, next) in segments {
+        match joined.last_mut().filter(|(_, end)| base <= *end) {
+            Some((_, end)) => *end = next.max(*end),
+            None => joined.push((base, next)),
+        }
+    }
+    joined.iter().map(|(start, end)| format!("{start}..{end}")).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offsets_that_were_given_up_show_as_a_hole() {
+        assert_eq!(stretches([(0, 5), (5, 9), (6, 8), (20, 30)].into_iter()), "0..9 20..30");
+    }
 }

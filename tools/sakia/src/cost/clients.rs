@@ -23,7 +23,7 @@ const REQUESTS: &str = "kafka_server_remote_fetch_requests_total";
 #[derive(Args)]
 pub(crate) struct ClientsArguments {
     /// Metrics page of a broker; once for each broker
-    #[arg(long, default_value = "http://127.0.0.1:9644/metrics", value_name = "URL")]
+    #[arg(long, default_values = page::OF_DEV, value_name = "URL")]
     metrics: Vec<String>,
     /// One row for each consumer group, instead of each client and topic. What a client read that has left its group is charged to that
     /// group only if the client id tells it, as Java's own do (consumer-GROUP-1)
@@ -129,8 +129,12 @@ pub(crate) fn run(arguments: &ClientsArguments) -> Result<(), Failure> {
     let rows = by_price(read, &Groups::ask(&arguments.asking)?, arguments.by_group);
     let mut total = Sums::default();
     rows.iter().for_each(|(_, sums)| total.add(sums));
-    let value = json!({ "readers": rows.iter().map(value_of).collect::<Vec<Value>>(), "total_dollars": total.dollars });
-    print(arguments.asking.shown.form(), &value, || text_of(&rows, &total))
+    let brokers = arguments.asking.connect()?.metadata(None)?.brokers.len();
+    let left_out = brokers.saturating_sub(arguments.metrics.len());
+    let readers: Vec<Value> = rows.iter().map(value_of).collect();
+    let value = json!({ "readers": readers, "total_dollars": total.dollars, "brokers_left_out": left_out });
+    let lack = format!("{left_out} of {brokers} brokers are left out: name the page of each with --metrics\n");
+    print(arguments.asking.shown.form(), &value, || text_of(&rows, &total) + if left_out > 0 { &lack } else { "" })
 }
 
 fn add(read: &mut BTreeMap<Reader, Sums>, page: &str) {

@@ -22,7 +22,7 @@ const MONTH_HOURS: f64 = 720.0;
 #[derive(Args)]
 pub(crate) struct ExplainArguments {
     /// Metrics page of a broker; once for each broker
-    #[arg(long, default_value = "http://127.0.0.1:9644/metrics", value_name = "URL")]
+    #[arg(long, default_values = page::OF_DEV, value_name = "URL")]
     metrics: Vec<String>,
     /// Time between two looks; a load that changes needs more
     #[arg(long, default_value = "10", value_parser = clap::value_parser!(u64).range(1..=86_400))]

@@ -13,6 +13,9 @@ use crate::failure::Failure;
 
 const PATIENCE: Duration = Duration::from_secs(5);
 
+/// Those of the brokers of `sakia dev`.
+pub(super) const OF_DEV: [&str; 2] = ["http://127.0.0.1:9644/metrics", "http://127.0.0.1:9744/metrics"];
+
 /// One line.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Sample<'a> {
@@ -33,7 +36,9 @@ impl Sample<'_> {
 pub(super) fn read(url: &str) -> Result<String, Failure> {
     let malformed = || Failure::refused(format!("{url} must look like http://host:port/metrics"));
     let (host, path) = url.strip_prefix("http://").and_then(|rest| rest.split_once('/')).ok_or_else(malformed)?;
-    let failed = |error: std::io::Error| Failure::failed(format!("{url} cannot be read: {error}"));
+    let failed = |error: std::io::Error| {
+        Failure::failed(format!("{url} cannot be read: {error}; name the page of each broker with --metrics"))
+    };
     let address = host.to_socket_addrs().map_err(failed)?.next().ok_or_else(malformed)?;
     let mut stream = TcpStream::connect_timeout(&address, PATIENCE).map_err(failed)?;
     stream.set_read_timeout(Some(PATIENCE)).map_err(failed)?;

@@ -104,6 +104,8 @@ def check_status(cluster, local, pending):
         return size == told["bytes"] and 0 < told["segments"] <= count <= told["segments"] + told["unfinished"]
 
     wait_for(f"the leader shows the bytes and segments of {told}", is_shown, 10)
+    half = cluster.tool("cost", "clients", cluster.metrics_options()[0], "--bootstrap-server", cluster.bootstrap)
+    assert half["brokers_left_out"] == 1, half
 
 
 def leave(cluster):
