@@ -22,6 +22,7 @@ mod process;
 mod producer_perf;
 mod results;
 mod side;
+mod steal;
 mod table;
 mod through_bucket;
 mod tier;

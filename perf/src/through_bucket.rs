@@ -21,6 +21,7 @@ use crate::figures::{self, Figure, Target};
 use crate::places::Places;
 use crate::results::{self, Quantiles};
 use crate::side::Side;
+use crate::steal::Steal;
 use crate::usage::Meter;
 use crate::wire::{Client, Leader};
 
@@ -65,6 +66,7 @@ struct Reading {
     gets: Buckets,
     /// Processor seconds of the leader's combiner and store threads.
     object_threads: f64,
+    steal: Steal,
     at: Instant,
 }
 
@@ -145,6 +147,7 @@ fn read(cluster: &Cluster, leader: Leader, meter: Meter) -> Result<Reading, Fail
         puts: counts::buckets(cluster.pages(), PUT_SECONDS)?,
         gets: counts::buckets(cluster.pages(), GET_SECONDS)?,
         object_threads: ours.map(|(_, usage)| usage.cpu_seconds()).sum(),
+        steal: Steal::now(),
         at: Instant::now(),
     })
 }
@@ -185,6 +188,7 @@ fn rows(consumed: Quantiles, before: &Reading, after: &Reading) -> Vec<Figure> {
             WINDOW_MS + 1.0,
         ),
         row("times followers fell back to record bytes", of("fallbacks"), "", 0.0),
+        after.steal.since(before.steal),
     ]
 }
 

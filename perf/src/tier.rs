@@ -27,6 +27,7 @@ use crate::places::Places;
 use crate::process::{let_thread_yield, sync};
 use crate::producer_perf;
 use crate::results::{self, Quantiles};
+use crate::steal::Steal;
 use crate::table::median;
 use crate::through_bucket::topic_at;
 use crate::wire::{Client, Leader};
@@ -86,6 +87,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let (leader, topics) = fill(arguments, &cluster)?;
     let shares = shares(&store(places), leader, &topics)?;
     cluster.let_bucket_yield();
+    let steal = Steal::now();
     let (turns, read) = turns(arguments, &mut cluster.client()?, leader, &topics)?;
     let (moved, spread) = moved(&turns);
     let figures = [
@@ -101,6 +103,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             unit: "% beyond the spread",
             target: Target::AtMost(10.0),
         },
+        Steal::now().since(steal),
     ];
     println!(
         "\ntier: {} topics of {} MiB, a GET takes {} ms or more",
