@@ -1,7 +1,37 @@
 //! How much processor time the host of a virtual machine gave to others during a run. A p99 says nothing where that nears one percent:
 //! it may miss its target for it, or meet it because the spread has grown.
 
+use std::num::NonZero;
+use std::sync::Arc;
+use std::thread;
+
 use crate::figures::{Figure, Target};
+use crate::process::let_thread_yield;
+
+/// Pauses of the processor between two looks for other work: some microseconds.
+const SPINS: usize = 300;
+
+/// Keeps all processors from halting until it is dropped, as `idle=poll` does: one that halts is given back by the host when that gets to it.
+pub(crate) struct Awake {
+    _wanted: Arc<()>,
+}
+
+impl Awake {
+    pub(crate) fn keep() -> Self {
+        let wanted = Arc::new(());
+        for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
+            let wanted = Arc::downgrade(&wanted);
+            thread::spawn(move || {
+                let_thread_yield();
+                while wanted.strong_count() > 0 {
+                    (0..SPINS).for_each(|_| std::hint::spin_loop());
+                    thread::yield_now();
+                }
+            });
+        }
+        Self { _wanted: wanted }
+    }
+}
 
 /// Ticks of all processors up to some moment.
 #[derive(Clone, Copy, PartialEq, Debug)]

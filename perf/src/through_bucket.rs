@@ -21,7 +21,7 @@ use crate::figures::{self, Figure, Target};
 use crate::places::Places;
 use crate::results::{self, Quantiles};
 use crate::side::Side;
-use crate::steal::Steal;
+use crate::steal::{Awake, Steal};
 use crate::usage::Meter;
 use crate::wire::{Client, Leader};
 
@@ -111,6 +111,7 @@ fn measure(
     leader: Leader,
     probe: &str,
 ) -> Result<(Reading, Latencies, Reading), Failure> {
+    let _awake = Awake::keep();
     thread::sleep(SETTLES);
     let meter = Meter::new()?;
     let every = Duration::from_millis(arguments.every);

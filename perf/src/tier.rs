@@ -27,7 +27,7 @@ use crate::places::Places;
 use crate::process::{let_thread_yield, sync};
 use crate::producer_perf;
 use crate::results::{self, Quantiles};
-use crate::steal::Steal;
+use crate::steal::{Awake, Steal};
 use crate::table::median;
 use crate::through_bucket::topic_at;
 use crate::wire::{Client, Leader};
@@ -227,6 +227,7 @@ fn turns(
     let hot = (0..=arguments.turns * 2).map(|turn| topic_at(client, leader, &format!("hot-{turn}"), HOT));
     let hot = hot.collect::<Result<Vec<_>, _>>()?;
     sync()?;
+    let _awake = Awake::keep();
     for (turn, topic) in hot.iter().enumerate() {
         let readers = if turn % 2 == 0 { 0 } else { COLD_READERS };
         let (latencies, read) = beside(readers, leader, topics, || end_to_end::run(leader, topic, pace))?;
