@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Class, Elapsed, Moment, Signal, Stream, give_way, now, spawn, timeout};
+use sakia_io::{Class, Elapsed, Moment, Signal, Stream, give_way, now, sleep_until, spawn, timeout};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::Reader;
@@ -34,6 +34,7 @@ use crate::limits::{
 };
 use crate::queue::Queue;
 use crate::replication::fetch_table::FetchTable;
+use crate::right_of_way::RightOfWay;
 use crate::room::{Held, Room};
 use crate::select::{Either, either};
 
@@ -121,12 +122,11 @@ pub enum Response {
 }
 
 /// What the reader of some records cares for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Heat {
     /// They are new: how soon they come.
     Hot,
     /// They are from the slow store: how many come. They are sent in small steps, and all other work of the shard goes between.
-    Cold,
+    Cold(Rc<RightOfWay>),
 }
 
 impl Response {
@@ -372,10 +372,14 @@ async fn send_in_steps(
     idle_max: Duration,
     answers: &Answers,
 ) -> Sent {
-    let step_bytes = if heat == Heat::Cold { COLD_SEND_STEP_BYTES } else { SEND_STEP_BYTES };
+    let step_bytes = if matches!(heat, Heat::Cold(_)) { COLD_SEND_STEP_BYTES } else { SEND_STEP_BYTES };
     for step in steps(pieces, step_bytes) {
-        if heat == Heat::Cold {
+        if let Heat::Cold(others) = &heat {
             give_way().await;
+            while let Some(until) = others.held(now()) {
+                sleep_until(until).await;
+                give_way().await;
+            }
         }
         let mut sending = pin!(stream.send_all(step));
         let begun = now();

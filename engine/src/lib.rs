@@ -21,6 +21,7 @@ pub mod process;
 pub mod queue;
 mod recency;
 pub mod replication;
+pub mod right_of_way;
 pub mod room;
 pub mod rpc;
 pub mod select;

@@ -168,7 +168,11 @@ async fn consumer(shard: Rc<Shard>, request: Request, mut fetching: Fetching, ra
         // With less room than it asked for, waiting would not bring it to its minimum.
         let is_all = is_short || (needs_tier && !awaits_tier);
         if expired || failed || bytes >= fetching.bytes_min || (is_all && bytes > 0) {
-            let heat = if results.iter().any(|row| row.is_from_tier) { Heat::Cold } else { Heat::Hot };
+            let heat = if results.iter().any(|row| row.is_from_tier) {
+                Heat::Cold(shard.right_of_way.clone())
+            } else {
+                Heat::Hot
+            };
             return match write(&shard, &request, &fetching, results, None) {
                 Response::Pieces(pieces) => Response::Roomy(pieces, room, heat),
                 other => other,

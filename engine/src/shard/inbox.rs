@@ -26,6 +26,9 @@ type Begun = Result<(Rc<Partition>, Appending), Refusal>;
 impl Shard {
     /// Takes one message; says so if it ends the shard.
     pub(super) fn take(self: &Rc<Self>, message: ShardMessage) -> Option<Ending> {
+        if self.tier.is_some() && moves_new_records(&message) {
+            self.right_of_way.claim(now());
+        }
         match message {
             ShardMessage::Produce(order) => self.produce(order),
             ShardMessage::Fetch(order) => self.fetch(order),
@@ -288,5 +291,14 @@ fn count_read(partition: &Partition, result: &ReadResult) {
     partition.counters().fetch_requests.increment();
     if result.error != ErrorCode::None {
         partition.counters().failed_fetch_requests.increment();
+    }
+}
+
+/// Whether it is a hop of batches on their way to being committed.
+fn moves_new_records(message: &ShardMessage) -> bool {
+    match message {
+        ShardMessage::Produce(_) | ShardMessage::Published(_) | ShardMessage::Replicated(_) => true,
+        ShardMessage::Fetch(order) => matches!(order.reader, Reader::Replica(_)),
+        _ => false,
     }
 }

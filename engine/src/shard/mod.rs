@@ -45,6 +45,7 @@ use crate::messages::{Addresses, LogAnswer, Question, ReadResult, Refusal, Shard
 use crate::outbox::Outbox;
 use crate::placement::Placement;
 use crate::replication::WalIndex;
+use crate::right_of_way::RightOfWay;
 use crate::room::Room;
 use crate::settings::{Settings, TopicSettings};
 
@@ -85,6 +86,8 @@ pub struct Shard {
     pub answer_room: Rc<Room>,
     /// Room for consumers' reads of cold segments.
     pub cold_reads: Rc<Room>,
+    /// Of new records, before answers from the slow store.
+    pub right_of_way: Rc<RightOfWay>,
     /// Slices that are read from the bucket to continue logs.
     pub slice_reads: Rc<Room>,
     /// Logs that get back what their leaders began without.

@@ -82,6 +82,7 @@ pub async fn run(start: ShardStart) {
         in_turn: InTurn::default(),
         answer_room: Room::new((CONSUMER_ANSWER_BYTES / shards).max(CONSUMER_ANSWER_BYTES_PER_SHARD_MIN)),
         cold_reads: Room::new(COLD_READS_MAX),
+        right_of_way: Rc::default(),
         slice_reads: Room::new(SLICES_READ_MAX),
         older_logs: Room::new(OLDER_LOGS_MAX),
         long_checks: Room::new(1),
