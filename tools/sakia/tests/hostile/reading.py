@@ -97,7 +97,10 @@ def offset_inside_a_batch_gives_the_whole_batch(run):
 
 @check
 def twenty_large_fetches_stay_in_their_limit(run):
-    """40 partitions of 1 MB, 10 MB asked for: every answer within one batch of it, and so is memory."""
+    """40 partitions of 1 MB, 10 MB asked for: no answer is more than one batch above it, nor is memory.
+
+    A shard gives less while much is on its way to clients. With two shards nine answers have their whole length before that.
+    """
     shortest = (10 << 20) - 2 * 600_000
     topic = run.new_topic("wide", partitions=40)
     with run.connect() as client:
@@ -120,7 +123,8 @@ def twenty_large_fetches_stay_in_their_limit(run):
         highest = max(highest, run.process.memory())
         time.sleep(0.005)
     must(not wrong, f"{len(wrong)} failed: {wrong[:1]}")
-    must(all(shortest <= length <= (10 << 20) + whole for length in lengths), f"answers of {sorted(set(lengths))}")
+    lengths.sort()
+    must(whole <= lengths[0] and shortest <= lengths[-9] and lengths[-1] <= (10 << 20) + whole, f"answers of {lengths}")
     grown = highest - before
     must(grown <= 20 * ((10 << 20) + whole) + 32 * MIB, f"memory grew by {grown // MIB} MiB")
 
