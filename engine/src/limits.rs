@@ -125,6 +125,9 @@ pub const READING_BYTES_MAX: u64 = 64 << 20;
 /// How long a fetch waits for reads to end: it also reports what was stored, and a read may be tried again for a while.
 pub const READING_WAIT: Duration = Duration::from_millis(100);
 
+/// A follower takes longer to write a slice of so many bytes than to fetch once more: other partitions do not wait for it.
+pub const LONG_SLICE_BYTES: u64 = 64 << 10;
+
 /// A new high watermark alone answers a follower's fetch after this wait (R9).
 pub const HIGH_WATERMARK_WAKE: Duration = Duration::from_millis(5);
 

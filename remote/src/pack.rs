@@ -1,8 +1,9 @@
 //! Chooses what goes into the next combined object. Pure.
 //!
 //! Path: ready ranges lent by the owner shards → queue → [`FrozenPlan`] → [`crate::frozen::FrozenObject`].
-//! - Due when `upload_bytes` wait or the oldest range is `interval` old; the clock starts with the first byte, so an
-//!   idle broker sends nothing. Frozen only when a PUT slot is free; until then the object grows (Rule: R26).
+//! - Due when `upload_bytes` wait or its window of `interval` ends. One window follows the other while each has bytes, so these wait
+//!   for half of it on average, however they come. After an empty one the next begins with its first byte: an idle broker sends nothing.
+//! - Frozen only when a PUT slot is free; until then the object grows (Rule: R26).
 //! - Where puts are held back ([`Packer::hold`], cost ceiling) it grows too, until it is full or its oldest range is `held_max` old.
 //! - Oldest first: a range leaves with the first object that has room, so its age is bounded by the PUTs before it.
 //! - A partition never has more of the queue than is left for all others, so a hot one cannot keep them out.
@@ -66,7 +67,7 @@ pub struct ReadyRange {
 pub struct PackSettings {
     /// Due at this many bytes.
     pub upload_bytes: usize,
-    /// Due at this age.
+    /// Length of a window.
     pub interval: Duration,
     /// Not held back beyond this age.
     pub held_max: Duration,
@@ -164,6 +165,8 @@ pub struct Packer {
     waiting: BTreeMap<PartitionKey, usize>,
     latest: Duration,
     held_until: Duration,
+    /// When the last object was frozen.
+    frozen_at: Option<Duration>,
 }
 
 impl Packer {
@@ -174,7 +177,8 @@ impl Packer {
         assert!(settings.upload_bytes <= settings.object_bytes_max, "an object that is due fits the object");
         assert!(settings.object_bytes_max <= settings.queue_bytes_max, "the queue holds a whole object");
         let (queue, waiting) = (VecDeque::new(), BTreeMap::new());
-        Self { settings, queue, queued_bytes: 0, waiting, latest: Duration::ZERO, held_until: Duration::ZERO }
+        let (latest, held_until) = (Duration::ZERO, Duration::ZERO);
+        Self { settings, queue, queued_bytes: 0, waiting, latest, held_until, frozen_at: None }
     }
 
     /// Takes a range, unless the queue is full, or its partition has as much of it as is left for all others. Panics unless its batches fit its offsets and epoch (Rule: R5).
@@ -207,10 +211,15 @@ impl Packer {
             // It cannot grow: waiting would save no put.
             return Some(Duration::ZERO);
         }
-        let due =
-            if self.queued_bytes >= self.settings.upload_bytes { oldest } else { oldest + self.settings.interval };
+        let due = if self.queued_bytes >= self.settings.upload_bytes { oldest } else { self.window_end(oldest) };
         let held = self.held_until.min(oldest + self.settings.held_max);
         Some(due.max(held).saturating_sub(now))
+    }
+
+    /// The end of the window whose first range was offered then.
+    fn window_end(&self, first: Duration) -> Duration {
+        let interval = self.settings.interval;
+        self.frozen_at.filter(|frozen| (*frozen..*frozen + interval).contains(&first)).unwrap_or(first) + interval
     }
 
     /// Takes the next object out of the queue if one is due and a PUT slot is free.
@@ -219,6 +228,7 @@ impl Packer {
             return None;
         }
         let oldest_at = self.queue.front()?.offered_at;
+        self.frozen_at = Some(now);
         let ranges = self.take_oldest();
         let bytes = ranges.iter().map(|range| range.bytes.len()).sum::<usize>();
         let slices = merge::slices(ranges);

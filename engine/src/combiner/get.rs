@@ -18,6 +18,7 @@ use sakia_remote::store::hedged::{Sent, hedged};
 use tracing::warn;
 
 use super::{Combiner, Matter};
+use crate::limits::LONG_SLICE_BYTES;
 use crate::messages::{Named, Replicated, ReplicatedBytes, ShardMessage, WantedObject, WantedSlice};
 use crate::replication::get_trouble::{BreakerView, FailureTime};
 use crate::replication::{Admission, GetFailure, GetTrouble, GetVerdict};
@@ -127,7 +128,9 @@ impl Combiner {
         opened.map_err(ReadFailure::Damaged)
     }
 
-    async fn hand_over(&self, object: &WantedObject, slices: Vec<SliceBytes>) {
+    /// Short slices go first, so that a quiet partition's write does not wait behind a hot one's.
+    async fn hand_over(&self, object: &WantedObject, mut slices: Vec<SliceBytes>) {
+        slices.sort_by_key(|slice| u64::from(slice.header.raw_length) >= LONG_SLICE_BYTES);
         let mut by_shard: BTreeMap<usize, Vec<Replicated>> = BTreeMap::new();
         for slice in slices {
             let header = slice.header;

@@ -23,7 +23,7 @@ use tracing::{debug, info, warn};
 
 use super::table::{Row, Table};
 use super::{Entry, Fetcher};
-use crate::limits::PEER_ANSWER_BYTES_MAX;
+use crate::limits::{LONG_SLICE_BYTES, PEER_ANSWER_BYTES_MAX};
 use crate::messages::{
     CombinerMessage, Followed, Named, Replicated, ReplicatedBytes, ShardId, ShardMessage, WantedObject, WantedSlice,
 };
@@ -399,8 +399,11 @@ async fn read_objects(shard: &Rc<Shard>, fetcher: &Fetcher, table: &RefCell<Tabl
             named: if named.next_if_eq(&number).is_some() { Named::Yes } else { Named::No },
         })
         .collect();
-    for slice in wanted.iter().filter(|slice| slice.named == Named::Yes) {
-        await_end(fetcher, &slice.key, slice.generation);
+    let named = wanted.iter().filter(|slice| slice.named == Named::Yes);
+    let bytes: u64 = wal.objects.iter().map(|object| u64::from(object.get_end)).sum();
+    // The ends of many short slices are told in one fetch, those of a few long ones as they come.
+    if bytes < LONG_SLICE_BYTES * u64::try_from(named.clone().count()).expect("usize fits u64") {
+        named.for_each(|slice| await_end(fetcher, &slice.key, slice.generation));
     }
     let objects = wal.objects.into_iter().map(|object| {
         let place = fetcher.reading.place(u64::from(object.get_end));

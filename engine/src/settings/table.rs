@@ -236,7 +236,7 @@ pub static BROKER: &[Setting] = &[
         "remote.wal.log.manager.combiner.task.interval.ms",
         ms(1, 1000),
         "10",
-        "Age of its oldest byte at which a combined object is due.",
+        "Time from one combined object to the next; after a pause, from the first byte.",
     ),
     row(
         "remote.wal.log.manager.combiner.task.upload.bytes",

@@ -24,7 +24,7 @@ pub struct WalSettings {
     pub put_hedge_percent: u64,
     /// Of a hundred GETs.
     pub get_hedge_percent: u64,
-    /// Age of its oldest byte at which an object is due.
+    /// Length of the window in which an object gathers.
     pub interval: Duration,
     /// Size at which an object is due.
     pub upload_bytes: usize,

@@ -43,6 +43,16 @@ fn an_object_is_due_when_its_first_byte_is_old_enough() {
 }
 
 #[test]
+fn windows_follow_each_other_until_one_stays_empty() {
+    let mut packer = packer();
+    for (offset, (comes, leaves)) in (0..).zip([(50, 60), (67, 70), (71, 80), (90, 100), (113, 123)]) {
+        offer(&mut packer, sized(0, offset, 100), comes * MS);
+        assert_eq!(packer.due(comes * MS), Some((leaves - comes) * MS));
+        assert!(packer.freeze(leaves * MS, 1).is_some());
+    }
+}
+
+#[test]
 fn an_object_is_due_at_its_size_before_its_age() {
     let mut packer = packer();
     offer(&mut packer, sized(0, 0, 999), Duration::ZERO);
