@@ -11,7 +11,7 @@ pub mod tier_work;
 
 use std::sync::Arc;
 
-use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, Registry, STORE_MICROS, Unit};
+use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, Registry, Unit};
 
 use bill::BillCounters;
 use copies::CopyCounters;
@@ -23,6 +23,14 @@ use tier_work::TierWork;
 
 /// Topics with series of their own; the rest is counted together.
 const TOPIC_SERIES_MAX: usize = 10_000;
+
+/// Bounds of times of combined objects: a quarter of a millisecond apart where fast stores answer, so that medians can be read off.
+const OBJECT_MICROS: &[u64] = &[
+    500, 1_000, 2_000, 3_000, 3_250, 3_500, 3_750, 4_000, 4_250, 4_500, 4_750, 5_000, 5_250, 5_500, 5_750, 6_000,
+    6_250, 6_500, 6_750, 7_000, 7_250, 7_500, 7_750, 8_000, 8_250, 8_500, 8_750, 9_000, 9_250, 9_500, 9_750, 10_000,
+    11_000, 12_000, 13_000, 15_000, 20_000, 30_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
+    10_000_000, 60_000_000,
+];
 
 const fn per_topic(name: &'static str, help: &'static str) -> Description {
     Description::new(name, help).labels(&["topic"]).series_max(TOPIC_SERIES_MAX)
@@ -285,7 +293,7 @@ impl BrokerCounters {
         let gauge = |name, help| registry.gauges(Description::new(name, help)).with(&[]);
         let by_stream = |name, help| registry.gauges(Description::new(name, help).labels(&["stream"]));
         let micros = |name, help| {
-            registry.histograms(Description::new(name, help).unit(Unit::Millionth), STORE_MICROS).with(&[])
+            registry.histograms(Description::new(name, help).unit(Unit::Millionth), OBJECT_MICROS).with(&[])
         };
         let state = Description::new(
             "kafka_server_kafkaserver_brokerstate",

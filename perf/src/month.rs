@@ -1,4 +1,4 @@
-//! `cost`: what a broker costs in a month at a steady load, by what brokers and bucket counted, with and without compression in the
+//! `cost`: what a broker costs in a month at a steady load, by what brokers counted, with and without compression in the
 //! bucket, beside the table of KIP-1176.
 //!
 //! Producers send text as it is. A cluster per codec carries the load; `sakia cost explain` reads its bill, to which the machine and the

@@ -2,7 +2,7 @@
 //!
 //! Path: lines beside the page → samples and figures, judged as the run did → here. Pure, but for [`write`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
@@ -51,20 +51,19 @@ fn of(lines: &[Value]) -> String {
     }
     let mut page = HEAD.to_owned();
     for (scenario, runs) in &scenarios {
-        let newest = runs.values().next_back();
-        let is_alone = !newest.is_some_and(|run| is_compared(run));
+        let mut kinds = BTreeSet::new();
+        let newest: Vec<_> = runs.values().rev().filter(|run| kinds.insert(kind(run))).collect();
+        let is_alone = !newest.iter().any(|run| is_compared(run));
         let compared = runs.values().rfind(|run| is_alone && is_compared(run));
-        let elsewhere =
-            runs.values().rfind(|run| newest.is_some_and(|newest| is_in_memory(newest) != is_in_memory(run)));
         page += &format!("\n## {scenario}\n");
-        page.extend(newest.into_iter().chain(compared.or(elsewhere)).map(|run| section(scenario, run)));
+        page.extend(newest.into_iter().chain(compared).map(|run| section(scenario, run)));
     }
     page
 }
 
-/// Whether a run left the disk out. It is shown beside one that did not.
-fn is_in_memory(run: &[&Value]) -> bool {
-    run[0]["command"].as_str().is_some_and(|command| command.contains("--in-memory"))
+/// Whether a run left the disk out, and its load. The newest of each kind is shown.
+fn kind(run: &[&Value]) -> (bool, Option<u64>) {
+    (run[0]["command"].as_str().is_some_and(|command| command.contains("--in-memory")), run[0]["rate_mb"].as_u64())
 }
 
 /// Whether Apache Kafka took part in a run.

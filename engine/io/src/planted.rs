@@ -40,8 +40,10 @@ pub enum Planted {
     /// R8: a truncation leaves references to what is gone, and they are used: a leader hands out slices of earlier epochs, and
     /// a follower takes them. Slices of the current epoch are never wrong, so that rule alone would hide what an index holds.
     IndexNotCut,
-    /// R22: a topic that an old image does not know is taken for deleted.
+    /// R22: a topic that an old image does not know is taken for deleted, and its folders go.
     OldImageBelieved,
+    /// R22: the same, and its objects go.
+    UnknownTopicFreed,
     /// R22: objects that confirm acks=all are deleted although nothing else holds their records for good.
     NeededDeleted,
     /// R11: who may have become a member of the ISR is not waited for.

@@ -15,7 +15,7 @@ use sakia_io::{Class, now, oneshot, sleep, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::PartitionKey;
 use sakia_remote::garbage::cleaner;
-use sakia_remote::key::{KeySpace, StreamId};
+use sakia_remote::key::{GAPLESS, KeySpace, StreamId};
 use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_NAMES_MAX};
 use sakia_remote::seal::SEAL_LENGTH;
 use sakia_remote::store::label::written_ms;
@@ -160,7 +160,7 @@ impl Combiner {
             ErrorCode::None => {}
             code => return Err(format!("the floor was refused: {}", code.name())),
         }
-        delete_numbers(&stream, &free).await?;
+        self.delete_numbers(&stream, &free).await?;
         let bytes = listed.iter().filter(|(number, _)| *number < floor).map(|(_, length)| length).sum();
         self.gapless.deleted(stream.id, floor, bytes);
         Ok(free.len())
@@ -218,7 +218,7 @@ impl Combiner {
         }
         if !data.is_empty() {
             let free = self.free_of(stream, data).await?;
-            return delete_numbers(stream, &free).await.map(|()| free.len());
+            return self.delete_numbers(stream, &free).await.map(|()| free.len());
         }
         // By the bucket's clock (R23): one that is wrong here must not make room for a writer that stood still.
         let now_ms = written_ms(&*bucket.sweep, space).await.map_err(|error| error.to_string())?;
@@ -273,6 +273,15 @@ impl Combiner {
         true
     }
 
+    async fn delete_numbers(&self, stream: &GaplessStream, numbers: &[u64]) -> Result<(), String> {
+        for some in numbers.chunks(DELETE_KEYS_MAX) {
+            let keys = some.iter().map(|number| stream.object(*number)).collect();
+            stream.bucket.sweep.delete(keys).await.map_err(|error| error.to_string())?;
+            self.announce_deleted(&stream.bucket, some.iter().map(|number| (stream.id, GAPLESS + number)));
+        }
+        Ok(())
+    }
+
     async fn is_over(&self, stream: StreamId) -> bool {
         let (reply, answer) = oneshot();
         let asked = self.shards[0].send(ShardMessage::IsOver { stream, reply }).await;
@@ -304,14 +313,6 @@ async fn page_of(stream: &GaplessStream, from: u64) -> Result<Vec<(u64, u64)>, S
     Ok(page.objects.iter().filter_map(number).collect())
 }
 
-async fn delete_numbers(stream: &GaplessStream, numbers: &[u64]) -> Result<(), String> {
-    for some in numbers.chunks(DELETE_KEYS_MAX) {
-        let keys = some.iter().map(|number| stream.object(*number)).collect();
-        stream.bucket.sweep.delete(keys).await.map_err(|error| error.to_string())?;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
@@ -326,7 +327,6 @@ mod tests {
     use sakia_metrics::Registry;
     use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset, PartitionIndex, Uuid};
     use sakia_remote::ObjectStore;
-    use sakia_remote::key::GAPLESS;
     use sakia_remote::store::SimulatedBucket;
 
     use super::super::search::tests::{object, range_at, settings};

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use sakia_io::{now, sleep};
 use sakia_remote::garbage::Deletion;
+use sakia_remote::key::StreamId;
 use sakia_remote::store::label::written_ms;
 use sakia_remote::{ObjectKey, StoreError};
 use tracing::warn;
@@ -59,7 +60,7 @@ impl Combiner {
     async fn sweep_own(&self) -> Result<(), StoreError> {
         while let Some((bucket, deletion)) = self.due() {
             bucket.sweep.delete(deletion.keys.clone()).await?;
-            self.announce_deleted(&bucket, &deletion.keys);
+            self.announce_swept(&bucket, &deletion.keys);
             if let Some(open) = self.open.borrow_mut().as_mut() {
                 open.garbage.deleted(&deletion);
             }
@@ -99,7 +100,7 @@ impl Combiner {
                 self.tell_old_stay(&error);
                 return None;
             }
-            self.announce_deleted(bucket, &sweep.keys);
+            self.announce_swept(bucket, &sweep.keys);
         }
         sweep.next_after
     }
@@ -112,9 +113,14 @@ impl Combiner {
     }
 
     /// Names between two that were written may never have been: whoever reads the topic knows which were.
-    fn announce_deleted(&self, bucket: &Bucket, keys: &[ObjectKey]) {
+    fn announce_swept(&self, bucket: &Bucket, keys: &[ObjectKey]) {
         let Some(space) = self.space() else { return };
-        let objects = keys.iter().filter_map(|key| space.parse_wal_object(key)).map(|(stream, sequence)| {
+        self.announce_deleted(bucket, keys.iter().filter_map(|key| space.parse_wal_object(key)));
+    }
+
+    /// Tells the metadata topic that objects are gone, each by its stream and sequence.
+    pub(super) fn announce_deleted(&self, bucket: &Bucket, objects: impl Iterator<Item = (StreamId, u64)>) {
+        let objects = objects.map(|(stream, sequence)| {
             let (bucket, broker_epoch) = (bucket.number, stream.broker_epoch);
             Announcement { bucket, broker_epoch, sequence, what: Announced::Deleted }
         });

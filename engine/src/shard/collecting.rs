@@ -25,6 +25,7 @@ impl Shard {
                 has_run.then(|| record.replicas.contains(&self.settings.node_id))
             };
             match self.with_image(replica_of_run) {
+                None if is_planted(Planted::UnknownTopicFreed) => true,
                 // Its topic is gone; or the leader needs nothing more of this run, and had it forgotten. An older image knows neither.
                 None => self.with_image(|image| image.index >= slices.metadata_index),
                 Some(_) if is_planted(Planted::NeededDeleted) => true,

@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_controller::Image;
-use sakia_controller::image::{BrokerImage, Standing, TopicImage};
+use sakia_controller::image::{BrokerImage, Standing, TopicImage, WalAck};
 use sakia_io::{Arena, Moment, Reply, Sender, Signal, oneshot};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, PartitionKey, TopicId};
@@ -270,6 +270,10 @@ impl Shard {
         if let Some(kept) = self.settings.wal.copies_kept {
             retention.age = Some(retention.age.map_or(kept, |wanted| wanted.min(kept)));
             segment_age = segment_age.min(kept / 2);
+        }
+        if settings.wal_ack == WalAck::Object && settings.copies_to_tier() {
+            // Objects go in their order, and only closed segments are copied: one record of a quiet partition keeps all that follow (R22).
+            segment_age = segment_age.min(self.settings.wal.retention);
         }
         LogSettings {
             roll: RollSettings { bytes: u32::try_from(settings.segment_bytes).unwrap_or(u32::MAX), age: segment_age },

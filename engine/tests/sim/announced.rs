@@ -16,6 +16,7 @@ use crate::checks;
 use crate::cluster::{Cluster, Shape};
 use crate::history::{History, Promise};
 use crate::kafka::{Kafka, ProducedTo};
+use crate::objects::objects_left;
 use crate::producer::{self, Writing};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -49,10 +50,10 @@ pub async fn created_offsets(kafka: Rc<Kafka>) -> Vec<(u64, Range<i64>)> {
 }
 
 /// Creates the topic with two replicas, and waits until both are in sync.
-fn created(cluster: &Cluster) -> (String, i32) {
+fn created(cluster: &Cluster, configs: &'static [(&str, &str)]) -> (String, i32) {
     let place = ("orders".to_owned(), 0);
     let kafka = Kafka::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("orders", 1, 2, &[]).await };
+    let creating = async move { kafka.create_topic("orders", 1, 2, configs).await };
     cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
     checks::wait_full_isr(cluster, std::slice::from_ref(&place));
     place
@@ -60,10 +61,26 @@ fn created(cluster: &Cluster) -> (String, i32) {
 
 #[test]
 fn every_object_that_age_deletes_is_told_as_deleted_and_no_other() {
+    all_are_told_as_deleted(&[], |cluster| cluster.objects().len());
+}
+
+#[test]
+fn objects_that_confirmed_a_topic_are_told_as_deleted_once_it_is() {
+    all_are_told_as_deleted(&[("remote.wal.ack", "object")], |cluster| {
+        let kafka = Kafka::new("admin", &cluster.hosts());
+        let deleting = async move { kafka.delete_topic("orders").await };
+        cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("a topic is deleted");
+        cluster.world.run_for(Duration::from_secs(5));
+        objects_left(cluster)
+    });
+}
+
+/// Writes such a topic, and waits for longer than objects are kept. `left` says how many of them stay in the end.
+fn all_are_told_as_deleted(configs: &'static [(&str, &str)], left: fn(&Cluster) -> usize) {
     let shape = Shape { settings: vec![("remote.wal.retention.ms", "2000".to_owned())], ..Shape::default() };
     let cluster = Cluster::started(3, &shape);
     let hosts = cluster.hosts();
-    let place = created(&cluster);
+    let place = created(&cluster, configs);
     let history = History::new();
     let writing = Writing::steady(&place, "w0", Promise::All);
     let random = cluster.world.random();
@@ -73,7 +90,7 @@ fn every_object_that_age_deletes_is_told_as_deleted_and_no_other() {
     cluster.end_clients(&history);
     // The newest mark of ages covers a second.
     cluster.world.run_for(Duration::from_secs(5));
-    assert!(cluster.objects().is_empty(), "everything is older than the retention: {:?}", cluster.objects());
+    assert_eq!(left(&cluster), 0, "everything is older than the retention: {:?}", cluster.objects());
     let told_of = |kind| {
         let kafka = Kafka::new("reader", &hosts);
         cluster.world.block_on(&cluster.outside, MINUTE, told(kafka, kind)).expect("the topic is read")
@@ -97,7 +114,7 @@ fn what_is_told_of_objects_lives_as_long_as_they_do() {
     let settings = [("remote.wal.retention.ms", "2000"), ("log.retention.check.interval.ms", "500")];
     let settings = settings.map(|(name, value)| (name, value.to_owned())).to_vec();
     let cluster = Cluster::started(5, &Shape { settings, ..Shape::default() });
-    let place = created(&cluster);
+    let place = created(&cluster, &[]);
     let history = History::new();
     let writing = Writing::steady(&place, "w0", Promise::All);
     let writer = producer::run(Kafka::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
@@ -121,7 +138,7 @@ fn what_is_told_of_objects_lives_as_long_as_they_do() {
 #[test]
 fn nobody_but_brokers_tells_of_objects() {
     let cluster = Cluster::started(6, &Shape::default());
-    created(&cluster);
+    created(&cluster, &[]);
     let kafka = Kafka::new("odd", &cluster.hosts());
     let producing = async move {
         let (id, leader) = loop {
@@ -145,7 +162,7 @@ fn nobody_but_brokers_tells_of_objects() {
 fn what_a_replaced_leader_uploaded_beside_its_successor_is_told_as_gone() {
     let cluster = Cluster::started(4, &Shape::default());
     let hosts = cluster.hosts();
-    let place = created(&cluster);
+    let place = created(&cluster, &[]);
     let leader = checks::leader_of(&cluster, &place);
     let history = History::new();
     let writing = Writing::steady(&place, "w0", Promise::Leader);

@@ -108,6 +108,19 @@ fn a_follower_that_was_away_for_ten_minutes_is_in_sync_in_seconds_and_reads_each
     }
 }
 
+/// Objects are kept for an hour, and not named in their last five minutes.
+#[test]
+fn a_follower_that_was_away_for_an_hour_gets_the_first_minutes_from_its_leader_and_the_rest_from_the_bucket() {
+    let mut rig = Rig::new(73, &Shape::default());
+    rig.cluster.world.run_for(Duration::from_secs(1));
+    let back = rig.come_back_after(Duration::from_hours(1));
+    let written = rig.cluster.brokers[0].metric("kafka_server_brokertopicmetrics_bytesin_total", rig.topic);
+    assert!(back.took < Duration::from_secs(12), "{back:?}");
+    assert!((back.objects * 85..back.objects * 100).contains(&(back.gets * 100)), "{back:?}");
+    assert!((written / 20..written / 8).contains(&back.bytes), "{back:?} of {written} bytes");
+    rig.finish();
+}
+
 #[test]
 fn a_follower_that_was_away_gets_no_record_bytes_of_hundreds_of_partitions() {
     // Room for 7,700 slices as they came: 38 objects with one of each partition that is written to.

@@ -12,6 +12,7 @@ use sakia_remote::garbage::cleaner;
 
 use crate::checks;
 use crate::cluster::{Cluster, Shape, key_space};
+use crate::confirmed;
 use crate::history::{History, Place, Promise};
 use crate::kafka::Kafka;
 use crate::objects::objects_below;
@@ -98,6 +99,30 @@ fn where_an_outsider_cleans(shape: &Shape, configs: &[(&'static str, &'static st
 
 fn settings(pairs: &[(&'static str, &str)]) -> Vec<(&'static str, String)> {
     pairs.iter().map(|(name, value)| (*name, (*value).to_owned())).collect()
+}
+
+/// To a broker that hears nothing of the controller any more, another one is still gone, and a new topic does not exist.
+#[test]
+pub fn a_cleaner_with_an_old_image_leaves_the_objects_of_a_new_topic() {
+    let settings = settings(&[("remote.wal.retention.ms", "1000")]);
+    let mut cluster = Cluster::started(1, &Shape { settings, ..Shape::default() });
+    let (cleaner, writer) = (0, 1);
+    cluster.crash_broker(writer, Crash::Kill);
+    cluster.world.run_for(3 * SECOND);
+    cluster.world.network().cut(&cluster.brokers[cleaner].machine, &cluster.controllers[0].machine);
+    cluster.start_broker(writer);
+    cluster.world.run_for(3 * SECOND);
+    let [admin, kafka] = ["admin", "w0"].map(|name| Kafka::new(name, &cluster.hosts()[writer..]));
+    let (place, history) = (("orders".to_owned(), 0), History::new());
+    let creating = async move { admin.create_topic("orders", 1, 1, &[("remote.wal.ack", "object")]).await };
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    let writing = Writing::steady(&place, "w0", Promise::All);
+    cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), writing, cluster.world.random()));
+    cluster.world.run_for(5 * SECOND);
+    cluster.end_clients(&history);
+    cluster.heal();
+    cluster.world.run_for(3 * SECOND);
+    confirmed::check(&cluster, &history, &place);
 }
 
 /// The copy of a read replica starts late, and says nothing of what others need.

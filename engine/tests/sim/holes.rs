@@ -121,7 +121,7 @@ fn end_within(cluster: &Cluster, place: &Place, limit: Duration) -> Option<i64> 
 }
 
 /// Asks for an unclean election once a broker is there that may lead.
-fn elect(cluster: &Cluster, place: &Place) -> ErrorCode {
+pub fn elect(cluster: &Cluster, place: &Place) -> ErrorCode {
     let (kafka, place) = (Kafka::new("electing", &cluster.hosts()), place.clone());
     let electing = async move {
         loop {

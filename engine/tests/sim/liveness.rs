@@ -332,6 +332,7 @@ fn a_bucket_that_is_gone_for_a_minute_stops_nobody_and_is_used_again() {
     rig.run_for(SECOND * 2);
     rig.run_acknowledged(58);
     assert!(rig.bytes_out() > bytes + 10_000, "replication went on by bytes");
+    assert_eq!(rig.cluster.metric("sakia_cross_zone_bytes_total", "records"), rig.bytes_out(), "which are billed");
     assert!(rig.references_out() < references + 50, "references to a bucket that is gone");
     assert!(rig.cluster.metric("sakia_wal_fallback_partitions", "") > 0, "the page shows the fallback");
     let waits = (0..20).any(|_| {

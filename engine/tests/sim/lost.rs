@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sim::Crash;
 use sakia_io::{fs, sleep};
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::scan;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 use sakia_remote::key::StreamId;
@@ -15,6 +16,7 @@ use sakia_remote::store::simulated::Reach;
 use crate::checks;
 use crate::cluster::{Cluster, FOLDER, Shape, key_space};
 use crate::history::{History, Place, Promise};
+use crate::holes::elect;
 use crate::kafka::Kafka;
 use crate::producer::{self, Writing};
 
@@ -172,6 +174,22 @@ fn what_the_disk_of_the_last_leader_lost_comes_back_from_the_bucket() {
         cluster.world.run_for(Duration::from_secs(4));
         let found = checks::read_replica(&cluster.brokers[leader], &place).expect("it has a log").bytes;
         assert!(!held.is_empty() && held == found, "seed {seed}: {} of {} bytes", found.len(), held.len());
+    }
+}
+
+/// Rule: R20.
+#[test]
+fn a_follower_that_is_elected_uncleanly_takes_what_its_leader_had_put_into_the_bucket() {
+    for seed in 11..=14 {
+        let (mut cluster, place, leader, held) = last_leader_loses_half(seed, &[]);
+        let log =
+            |cluster: &Cluster| checks::read_replica(&cluster.brokers[1 - leader], &place).expect("it has one").bytes;
+        cluster.start_broker(1 - leader);
+        cluster.world.run_for(Duration::from_secs(4));
+        assert!(log(&cluster).len() < held.len() / 2, "seed {seed}: it was away for most of the time");
+        assert_eq!(elect(&cluster, &place), ErrorCode::None);
+        cluster.world.run_for(Duration::from_secs(4));
+        assert!(log(&cluster) == held, "seed {seed}: {} of {} bytes", log(&cluster).len(), held.len());
     }
 }
 

@@ -1,7 +1,7 @@
 //! The failover matrix: everything that may end a leadership, or what it has written, at each step of a batch on its way through the bucket,
-//! under each rule by which records are acknowledged. The rest is the seed's: who is hit, when, and for how long.
+//! under each rule by which records are acknowledged. The rest is the seed's: whose batch it is, when, and for how long.
 //!
-//! Here each failure runs by its name, once at each step; `seeds` runs a field for every fourth seed, and all of them in 756 seeds.
+//! Here each failure runs by its name, once at each step; `seeds` runs a field for every fourth seed, and all of them in 960 seeds.
 
 use std::time::Duration;
 
@@ -25,10 +25,12 @@ enum Acks {
 
 const RULES: [Acks; 3] = [Acks::Leader, Acks::Replicas, Acks::Objects];
 
-type Failure = fn(&mut Random, Steered) -> Steered;
+/// Of two brokers each leads a partition and follows in the other; the number is that of the batch's leader.
+type Failure = fn(&mut Random, usize, Steered) -> Steered;
 
-const FAILURES: [Failure; 9] = [
-    a_broker_dies,
+const FAILURES: [Failure; 10] = [
+    the_leader_dies,
+    the_follower_dies,
     the_bucket_dies,
     the_bucket_and_a_leader_die,
     a_leader_pauses_and_returns,
@@ -76,7 +78,8 @@ impl Field {
             Acks::Replicas => Steered::new(2, required).load(both),
             Acks::Objects => Steered::new(2, Required::One).config("remote.wal.ack", "object").load(both),
         };
-        let steered = (self.failure)(&mut random, steered).meeting(self.step);
+        let leader = random.index(2);
+        let steered = (self.failure)(&mut random, leader, steered).meeting(self.step, leader);
         let mut bucket = None;
         let trace_hash = steered.run_beside(seed, |run| bucket = Some(run.cluster.bucket.clone()));
         Ended { trace_hash, bucket: bucket.expect("the run has begun") }
@@ -95,45 +98,46 @@ fn span(random: &mut Random, lengths: std::ops::Range<u64>) -> std::ops::Range<u
     begin..begin + random.within(lengths)
 }
 
-/// Each broker leads one partition and follows in the other.
-fn a_broker_dies(random: &mut Random, steered: Steered) -> Steered {
-    steered.during(span(random, 50..3000), &Fault::Kill(random.index(2)))
+fn the_follower_dies(random: &mut Random, leader: usize, steered: Steered) -> Steered {
+    the_leader_dies(random, 1 - leader, steered)
 }
 
-fn the_bucket_dies(random: &mut Random, steered: Steered) -> Steered {
+fn the_leader_dies(random: &mut Random, leader: usize, steered: Steered) -> Steered {
+    steered.during(span(random, 50..3000), &Fault::Kill(leader))
+}
+
+fn the_bucket_dies(random: &mut Random, _: usize, steered: Steered) -> Steered {
     steered.during(span(random, 50..3500), &Fault::BucketDown)
 }
 
-fn the_bucket_and_a_leader_die(random: &mut Random, steered: Steered) -> Steered {
+fn the_bucket_and_a_leader_die(random: &mut Random, leader: usize, steered: Steered) -> Steered {
     let away = span(random, 500..3500);
     let dies = away.start + random.within(0..away.end - away.start);
-    steered
-        .during(away, &Fault::BucketDown)
-        .during(dies..dies + random.within(100..2500), &Fault::Kill(random.index(2)))
+    steered.during(away, &Fault::BucketDown).during(dies..dies + random.within(100..2500), &Fault::Kill(leader))
 }
 
-fn a_leader_pauses_and_returns(random: &mut Random, steered: Steered) -> Steered {
-    steered.during(span(random, 50..3500), &Fault::Pause(random.index(2)))
+fn a_leader_pauses_and_returns(random: &mut Random, leader: usize, steered: Steered) -> Steered {
+    steered.during(span(random, 50..3500), &Fault::Pause(leader))
 }
 
-fn the_reply_to_a_put_is_lost(random: &mut Random, steered: Steered) -> Steered {
+fn the_reply_to_a_put_is_lost(random: &mut Random, leader: usize, steered: Steered) -> Steered {
     let dies = span(random, 100..2000);
     let lost = dies.start.saturating_sub(random.within(0..60));
     let replies = u32::try_from(random.within(1..6)).expect("a few");
-    steered.at(lost, Step::Happens(Fault::LosePutReplies(replies))).during(dies, &Fault::Kill(random.index(2)))
+    steered.at(lost, Step::Happens(Fault::LosePutReplies(replies))).during(dies, &Fault::Kill(leader))
 }
 
 /// What a leader tells of its objects does not arrive, and then it dies.
-fn references_are_lost(random: &mut Random, steered: Steered) -> Steered {
-    let (leader, cut) = (random.index(2), span(random, 50..800));
+fn references_are_lost(random: &mut Random, leader: usize, steered: Steered) -> Steered {
+    let cut = span(random, 50..800);
     let dies = cut.end + random.within(0..100);
     steered
         .during(cut, &Fault::CutOneWay(Side::Broker(leader), Side::Broker(1 - leader)))
         .during(dies..dies + random.within(100..2000), &Fault::Kill(leader))
 }
 
-fn a_seal_races_with_a_live_writer(random: &mut Random, steered: Steered) -> Steered {
-    let (writer, away) = (random.index(2), span(random, 1000..3500));
+fn a_seal_races_with_a_live_writer(random: &mut Random, leader: usize, steered: Steered) -> Steered {
+    let (writer, away) = (leader, span(random, 1000..3500));
     steered
         .during(away.clone(), &Fault::Cut(Side::Broker(writer), Side::Controller))
         .during(away, &Fault::Cut(Side::Broker(writer), Side::Broker(1 - writer)))
@@ -141,8 +145,8 @@ fn a_seal_races_with_a_live_writer(random: &mut Random, steered: Steered) -> Ste
 
 /// Objects go almost at once, also those that a replica still lacks, which leads later on. Where they alone confirm, the slow store has to
 /// have their records first.
-fn a_slot_was_collected(random: &mut Random, steered: Steered) -> Steered {
-    let (replica, away) = (random.index(2), span(random, 2000..3000));
+fn a_slot_was_collected(random: &mut Random, leader: usize, steered: Steered) -> Steered {
+    let (replica, away) = (1 - leader, span(random, 2000..3000));
     let dies = away.end.saturating_sub(random.within(0..400));
     let steered = if steered.is_confirmed_by_objects() { steered.tiered() } else { steered };
     let steered = steered
@@ -153,8 +157,8 @@ fn a_slot_was_collected(random: &mut Random, steered: Steered) -> Steered {
     steered.during(dies..dies + random.within(100..1500), &Fault::Kill(1 - replica))
 }
 
-fn the_follower_and_then_the_leader_die(random: &mut Random, steered: Steered) -> Steered {
-    let (first, away) = (random.index(2), span(random, 100..2500));
+fn the_follower_and_then_the_leader_die(random: &mut Random, leader: usize, steered: Steered) -> Steered {
+    let (first, away) = (1 - leader, span(random, 100..2500));
     let second = away.start + random.within(0..2500);
     steered.during(away, &Fault::Kill(first)).during(second..second + random.within(100..1500), &Fault::Kill(1 - first))
 }
@@ -169,7 +173,8 @@ macro_rules! at_every_step {
 }
 
 at_every_step! {
-    nothing_is_lost_when_a_broker_dies: a_broker_dies;
+    nothing_is_lost_when_the_leader_dies: the_leader_dies;
+    nothing_is_lost_when_the_follower_dies: the_follower_dies;
     nothing_is_lost_when_the_bucket_dies: the_bucket_dies;
     nothing_is_lost_when_the_bucket_and_a_leader_die: the_bucket_and_a_leader_die;
     nothing_is_lost_when_a_leader_pauses_and_returns: a_leader_pauses_and_returns;

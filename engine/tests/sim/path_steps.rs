@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use sakia_engine::counters::BrokerCounters;
 use sakia_remote::store::Verb;
-use sakia_remote::store::simulated::Requests;
 
+use crate::checks;
+use crate::cluster::Node;
+use crate::history::Place;
 use crate::scenario::Run;
 
 /// With load and nothing wrong each step is taken many times in it.
@@ -17,7 +19,9 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// A step, by what has just been done.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PathStep {
-    /// A leader has sent an object to the bucket.
+    /// A leader has a batch in its memory, and begins to write and to lend it.
+    Produced,
+    /// It has sent an object to the bucket.
     PutSent,
     /// The object stands, and the answer is on its way.
     PutAnswered,
@@ -35,7 +39,8 @@ pub enum PathStep {
 
 impl PathStep {
     /// In their order.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
+        Self::Produced,
         Self::PutSent,
         Self::PutAnswered,
         Self::Published,
@@ -45,34 +50,32 @@ impl PathStep {
         Self::FetchedBack,
     ];
 
-    /// Lets time pass until a batch of the run's first topic takes this step.
-    pub fn wait_for(self, run: &Run) {
-        // One name is one counter: these are those of the processes.
-        let counters: Vec<_> = run.cluster.brokers.iter().map(|node| BrokerCounters::new(&node.registry)).collect();
-        let before = self.taken(run, &counters);
-        let taken = run.cluster.world.run_until(PATIENCE, |_| self.taken(run, &counters) > before);
-        taken.unwrap_or_else(|stalled| panic!("no batch takes the step {self:?}: {stalled}"));
+    /// Lets time pass until a batch takes this step on its way from this one of two brokers to the other.
+    pub fn wait_for(self, run: &Run, leader: usize) {
+        let led = run.places.iter().find(|place| checks::leader_of(&run.cluster, place) == leader);
+        let taken = self.count(run, leader, led.expect("each broker leads a partition"));
+        let before = taken();
+        let met = run.cluster.world.run_until(PATIENCE, |_| taken() > before);
+        met.unwrap_or_else(|stalled| panic!("no batch takes the step {self:?}: {stalled}"));
     }
 
-    /// How often it was taken so far.
-    fn taken(self, run: &Run, counters: &[BrokerCounters]) -> u64 {
-        let topic = run.places[0].0.as_str();
-        let asked = |verb, count: fn(Requests) -> u64| -> u64 {
-            let names = run.cluster.brokers.iter().map(|node| node.machine.name());
-            names.map(|name| count(run.cluster.bucket.requests(&name, verb))).sum()
-        };
-        let counted =
-            |count: fn(&BrokerCounters, &str) -> u64| -> u64 { counters.iter().map(|of| count(of, topic)).sum() };
-        match self {
-            Self::PutSent => asked(Verb::Put, |puts| puts.sent),
-            Self::PutAnswered => asked(Verb::Put, |puts| puts.carried_out),
-            Self::Published => counted(|of, _| of.objects.value()),
-            Self::ReferenceGiven => counted(|of, _| of.references_out.value()),
-            Self::GetSent => asked(Verb::Get, |gets| gets.sent),
-            Self::Appended => counted(|of, topic| of.wal_bytes_in.with(&[topic]).value()),
+    /// Something that grows whenever it is taken.
+    fn count(self, run: &Run, leader: usize, place: &Place) -> impl Fn() -> u64 {
+        let [leader, follower] = [leader, 1 - leader].map(|number| &run.cluster.brokers[number]);
+        // One name is one counter: these are those of the processes.
+        let [leads, follows] = [leader, follower].map(|node| BrokerCounters::new(&node.registry));
+        let [led, followed] = [&leads, &follows].map(|counters| counters.of_topic(&place.0));
+        let asked = move |node: &Node, verb| run.cluster.bucket.requests(&node.machine.name(), verb);
+        move || match self {
+            Self::Produced => led.bytes_in.value(),
+            Self::PutSent => asked(leader, Verb::Put).sent,
+            Self::PutAnswered => asked(leader, Verb::Put).carried_out,
+            Self::Published => leads.objects.value(),
+            Self::ReferenceGiven => leads.references_out.value(),
+            Self::GetSent => asked(follower, Verb::Get).sent,
+            Self::Appended => followed.wal_bytes_in.value(),
             Self::FetchedBack => {
-                let known = run.history.partitions.borrow().values().map(|known| known.committed.len()).sum::<usize>();
-                u64::try_from(known).expect("usize fits u64")
+                u64::try_from(run.history.with(place, |known| known.committed.len())).expect("usize fits u64")
             }
         }
     }

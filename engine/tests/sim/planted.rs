@@ -15,6 +15,7 @@ use std::sync::{Mutex, Once};
 use sakia_io::planted::{Plant, Planted};
 use sakia_io::sim::Random;
 
+use crate::dead_streams;
 use crate::direct;
 use crate::moves;
 use crate::objects;
@@ -259,6 +260,10 @@ each_is_found! {
 
     an_object_that_is_deleted_while_it_is_needed_is_found:
         NeededDeleted within 1 seeds of Steered(objects::old_objects_are_looked_after),
+        breaks [NOT_HELD];
+
+    objects_that_go_because_an_old_image_lacks_their_topic_are_found:
+        UnknownTopicFreed within 1 seeds of Test(dead_streams::a_cleaner_with_an_old_image_leaves_the_objects_of_a_new_topic),
         breaks [NOT_HELD];
 
     an_old_image_that_is_believed_is_found:

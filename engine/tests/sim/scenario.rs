@@ -108,8 +108,8 @@ pub enum Step {
     Starts(usize),
     /// A setting of the first topic is changed.
     Alters(&'static str, &'static str),
-    /// What follows waits until a batch of the first topic takes this step.
-    Meets(PathStep),
+    /// What follows waits until a batch of the first topic takes this step, of a partition that this broker leads.
+    Meets(PathStep, usize),
 }
 
 /// A run.
@@ -188,7 +188,7 @@ pub fn run_to_rest(seed: u64, scenario: &Scenario, begin_load: impl FnOnce(&mut 
             Step::Ends(fault) => run.end(fault),
             Step::Starts(number) => run.cluster.start_if_down(*number),
             Step::Alters(name, value) => run.alter(name, value),
-            Step::Meets(step) => step.wait_for(&run),
+            Step::Meets(step, leader) => step.wait_for(&run, *leader),
         }
         run.history.look_at_disks();
     }

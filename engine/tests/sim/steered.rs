@@ -147,10 +147,10 @@ impl Steered {
         self
     }
 
-    /// What happens first waits for a batch to take this step.
-    pub fn meeting(mut self, step: PathStep) -> Self {
+    /// What happens first waits for a batch of this leader to take this step.
+    pub fn meeting(mut self, step: PathStep, leader: usize) -> Self {
         let first = self.scenario.steps.iter().map(|(at, _)| *at).min().expect("something happens");
-        self.scenario.steps.insert(0, (first, Step::Meets(step)));
+        self.scenario.steps.insert(0, (first, Step::Meets(step, leader)));
         self
     }
 

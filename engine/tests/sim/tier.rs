@@ -818,6 +818,25 @@ fn a_broker_with_an_empty_disk_leads_on_behind_the_store_and_the_bucket_keeps_no
     }
 }
 
+/// Rule: R22. Objects go in their order, and its segment would stay open for a week.
+#[test]
+fn one_record_of_a_quiet_topic_does_not_keep_the_objects_of_a_busy_one() {
+    let settings = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", "1")];
+    let rig = Rig::with(1, 1, &[("remote.wal.ack", "object")], &settings);
+    let kafka = Kafka::new("quiet", &rig.cluster.hosts());
+    let writing = async move {
+        kafka.create_topic("quiet", 1, 1, &[("remote.storage.enable", "true"), ("remote.wal.ack", "object")]).await;
+        kafka
+            .send("quiet", &producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"one")]))
+            .await
+    };
+    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, writing).expect("it is acknowledged");
+    rig.cluster.world.run_for(30 * SECOND);
+    let (written, kept) = (rig.cluster.metric("sakia_wal_objects_total", ""), objects_left(&rig.cluster));
+    assert!(u64::try_from(kept).expect("a few") * 3 < written, "{kept} of {written} objects are left");
+    assert_eq!(rig.offset_of(&("quiet".to_owned(), 0), LATEST_TIERED), 0, "the slow store has its record");
+}
+
 /// Rule: R17, R22. Any replica may lead where the bucket confirms, also one that was away until the bucket had deleted what it lacks.
 #[test]
 fn a_replica_that_was_away_for_long_leads_on_behind_the_store() {

@@ -477,8 +477,8 @@ pub(super) fn with_file<R>(fd: BorrowedFd<'_>, look: impl FnOnce(&File) -> R) ->
     look(&file)
 }
 
-fn check(result: libc::c_int) -> io::Result<()> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+fn check(result: impl Into<i64>) -> io::Result<()> {
+    if result.into() < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 fn socket(address: &SocketAddr) -> io::Result<OwnedFd> {
@@ -548,14 +548,13 @@ pub(crate) fn pin_to_cpu(cpu: usize) -> io::Result<()> {
 pub(crate) fn schedule_as_bulk() -> io::Result<()> {
     // Safety: all fields are numbers.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
-    let failed = |result: libc::c_long| if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) };
     // Safety: the attributes live during the call and have the size given.
-    failed(unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) })?;
+    check(unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) })?;
     attributes.sched_policy = libc::SCHED_BATCH.cast_unsigned();
     attributes.sched_priority = 0;
     attributes.sched_runtime = u64::try_from(BULK_SLICE.as_nanos()).expect("some milliseconds");
     // Safety: as above; the kernel has written their size into them.
-    failed(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })
+    check(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })
 }
 
 #[cfg(test)]
