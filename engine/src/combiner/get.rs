@@ -5,7 +5,7 @@
 //! Invariant: a slice that leaves here passed every check of `sakia_remote::get`; whether it continues the log is the
 //! owner shard's decision. An object that cannot be read is reported to everybody who wanted it (R12).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -128,9 +128,11 @@ impl Combiner {
         opened.map_err(ReadFailure::Damaged)
     }
 
-    /// Short slices go first, so that a quiet partition's write does not wait behind a hot one's.
+    /// Short slices go first, so that a quiet partition's write does not wait behind a hot one's. Those of one partition keep their order.
     async fn hand_over(&self, object: &WantedObject, mut slices: Vec<SliceBytes>) {
-        slices.sort_by_key(|slice| u64::from(slice.header.raw_length) >= LONG_SLICE_BYTES);
+        let long = slices.iter().filter(|slice| u64::from(slice.header.raw_length) >= LONG_SLICE_BYTES);
+        let hot: BTreeSet<PartitionKey> = long.map(|slice| slice.header.key).collect();
+        slices.sort_by_key(|slice| hot.contains(&slice.header.key));
         let mut by_shard: BTreeMap<usize, Vec<Replicated>> = BTreeMap::new();
         for slice in slices {
             let header = slice.header;

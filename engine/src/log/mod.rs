@@ -70,6 +70,8 @@ use walk::walk;
 pub struct LogSettings {
     /// `segment.bytes`, `segment.ms`.
     pub roll: RollSettings,
+    /// A segment with records rolls at the first look so long after it was begun, whatever their timestamps say.
+    pub open_max: Option<Duration>,
     /// `retention.bytes`, `retention.ms`.
     pub retention: RetentionSettings,
     /// `message.timestamp.type`.
@@ -89,6 +91,7 @@ impl Default for LogSettings {
     fn default() -> Self {
         Self {
             roll: RollSettings { bytes: 1 << 30, age: Duration::from_hours(7 * 24) },
+            open_max: None,
             retention: RetentionSettings { bytes: None, age: Some(Duration::from_hours(7 * 24)) },
             timestamp_type: TimestampType::CreateTime,
             flush_messages: None,

@@ -171,6 +171,11 @@ impl Segment {
         self.end != Position::ZERO && now_ms.saturating_sub(since_ms) > millis(settings.age)
     }
 
+    /// Whether it has records, and was begun longer ago than this.
+    pub(super) fn is_open_beyond(&self, limit: Option<Duration>, now_ms: i64) -> bool {
+        self.end != Position::ZERO && limit.is_some_and(|limit| now_ms.saturating_sub(self.begun_ms) > millis(limit))
+    }
+
     /// Whether all of its records are older than this. A timestamp from the future does not say when its record came: then it is as old as the
     /// segment.
     pub(super) fn is_older_than(&self, age: Option<Duration>, now_ms: i64) -> bool {

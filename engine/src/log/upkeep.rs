@@ -29,8 +29,8 @@ impl Log {
     /// # Errors
     /// `Closed`; `Offline`.
     pub async fn roll_if_due(&self, now_ms: i64) -> Result<(), LogError> {
-        let roll = self.0.settings.get().roll;
-        self.roll_if(now_ms, |active| active.is_old(roll, now_ms)).await
+        let LogSettings { roll, open_max, .. } = self.0.settings.get();
+        self.roll_if(now_ms, |active| active.is_old(roll, now_ms) || active.is_open_beyond(open_max, now_ms)).await
     }
 
     /// Rolls the active segment, and finishes it: no write may follow for long that would.

@@ -286,7 +286,7 @@ pub static BROKER: &[Setting] = &[
         "remote.wal.retention.ms",
         ms(1000, I64),
         "3600000",
-        "Age at which combined objects are deleted, and what `__remote_wal_log_metadata` tells of them. Segments of tiered topics with `remote.wal.ack=object` roll at this age at the latest, so that their objects can go.",
+        "Age at which combined objects are deleted, and what `__remote_wal_log_metadata` tells of them. Segments of tiered topics with `remote.wal.ack=object` roll when they were open for so long, so that their objects can go.",
     ),
     row(
         "remote.wal.read.replica.enable",

@@ -271,12 +271,11 @@ impl Shard {
             retention.age = Some(retention.age.map_or(kept, |wanted| wanted.min(kept)));
             segment_age = segment_age.min(kept / 2);
         }
-        if settings.wal_ack == WalAck::Object && settings.copies_to_tier() {
-            // Objects go in their order, and only closed segments are copied: one record of a quiet partition keeps all that follow (R22).
-            segment_age = segment_age.min(self.settings.wal.retention);
-        }
+        // Objects go in their order, and only closed segments are copied: one record of a quiet partition keeps all that follow (R22).
+        let keeps_objects = settings.wal_ack == WalAck::Object && settings.copies_to_tier();
         LogSettings {
             roll: RollSettings { bytes: u32::try_from(settings.segment_bytes).unwrap_or(u32::MAX), age: segment_age },
+            open_max: keeps_objects.then_some(self.settings.wal.retention),
             retention,
             older: if settings.tier { Older::InTier } else { Older::Gone },
             deletes_copied_only: settings.copies_to_tier(),

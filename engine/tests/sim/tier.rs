@@ -10,7 +10,7 @@ use sakia_engine::tier::TierIndex;
 use sakia_io::sim::Crash;
 use sakia_io::{sleep, wall_clock_ms};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression};
+use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression, NewRecord};
 use sakia_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LARGEST, LATEST, LATEST_TIERED};
 use sakia_remote::ObjectKey;
@@ -826,9 +826,14 @@ fn one_record_of_a_quiet_topic_does_not_keep_the_objects_of_a_busy_one() {
     let kafka = Kafka::new("quiet", &rig.cluster.hosts());
     let writing = async move {
         kafka.create_topic("quiet", 1, 1, &[("remote.storage.enable", "true"), ("remote.wal.ack", "object")]).await;
-        kafka
-            .send("quiet", &producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"one")]))
-            .await
+        let mut batch = BatchBuilder::new(Compression::None);
+        // Its timestamp does not keep it either.
+        batch.push(NewRecord {
+            timestamp_ms: wall_clock_ms() + 3_000_000,
+            value: Some(b"one"),
+            ..NewRecord::default()
+        });
+        kafka.send("quiet", batch.build().bytes()).await
     };
     rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, writing).expect("it is acknowledged");
     rig.cluster.world.run_for(30 * SECOND);

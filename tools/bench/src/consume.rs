@@ -38,6 +38,12 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let took = began.elapsed();
     check_still(&logs, &logs::of(&mut client, &arguments.topic)?)?;
     let content = together(&read.contents);
+    if content.records > 0 && read.from_brokers.records == content.records {
+        return Err(Failure::new(
+            "no object there holds a record of this topic: compare the URL with remote.wal.storage.url, and look at \
+             remote.wal.storage.enable and remote.wal.retention.ms",
+        ));
+    }
     println!("bucket   {}", line(&content, took));
     println!(
         "         {} GETs, {} lists, {} bytes read; {} records were in no object and came from brokers",

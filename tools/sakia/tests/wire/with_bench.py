@@ -23,8 +23,8 @@ def bench(cluster, *words):
     return out.stdout
 
 
-def read_directly(cluster, records):
-    url = f"s3://sakia-wal/dev?endpoint=http://127.0.0.1:{cluster.base}&region=us-east-1&path-style=true"
+def read_directly(cluster, records, prefix="dev"):
+    url = f"s3://sakia-wal/{prefix}?endpoint=http://127.0.0.1:{cluster.base}&region=us-east-1&path-style=true"
     said = bench(cluster, "consume", TOPIC, "--direct", url, "--verify")
     assert "both give the same" in said, said
     assert re.search(rf"^bucket +{records} records", said), said
@@ -37,6 +37,11 @@ def test(cluster):
     bench(cluster, "produce", TOPIC, "--records", str(RECORDS))
     from_brokers = read_directly(cluster, RECORDS)
     assert from_brokers < RECORDS / 10, f"{from_brokers} of {RECORDS} records were not in the bucket"
+    try:
+        refused = f"{read_directly(cluster, RECORDS, prefix='elsewhere')} records came from brokers"
+    except AssertionError as why:
+        refused = str(why)
+    assert "compare the URL" in refused, refused
     bench(cluster, "e2e", "single", "--records", "50")
     bench(cluster, "e2e", "single-away", "--records", "50", "--follower")
     leader = cluster.topic("single-away")[0]["leader"]

@@ -32,7 +32,7 @@ def objects(cluster):
 
 
 def main():
-    options = arguments({"--port-base": {"type": int, "default": 19000}})
+    options = arguments({"--port-base": {"type": int, "default": 18000}})
     port = options.port_base
     url = f"s3://sakia-wal/profile?endpoint=http://127.0.0.1:{port}"
     cluster = OfProfile(options, "profile", port, lambda _node: url)
