@@ -88,7 +88,9 @@ fn section(scenario: &str, lines: &[&Value]) -> String {
     } else {
         let months = line["months"].as_array().map(|months| months_table(months) + "\n");
         let judged = line["figures"].as_object().filter(|judged| !judged.is_empty()).map(figures::to_page);
-        months.into_iter().chain(judged).collect()
+        let classic = line["without_bucket_ms"]["p50"].as_f64();
+        let classic = classic.map(|p50| format!("\nWithout the bucket, beside the same load: p50 {p50:.2} ms.\n"));
+        months.into_iter().chain(judged).chain(classic).collect()
     };
     format!(
         "\n`{command}`, {} at commit {}, {} cores of {}\n\n{}\n",

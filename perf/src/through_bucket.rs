@@ -3,6 +3,9 @@
 //! One producer keeps a rate on one partition, with acks=1. Beside it records are sent alone, to a partition with the same leader, and
 //! wait for a consumer at that leader: they have been in the bucket and on the follower by then. What the store took for its PUTs
 //! and GETs meanwhile is subtracted; what remains is ours.
+//!
+//! Afterwards, beside the same load, such records go to a topic whose follower gets them from the leader. That is what two writes and the
+//! requests between them take on this machine, with no window and no bucket; the target for p50 leaves 1 ms for them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -34,6 +37,8 @@ const SHORT_LIVED: &[&str] = &[
 ];
 const PROBE_BYTES: usize = 1_600;
 const PROBES_WARM_UP: usize = 20;
+/// Records that do not go through the bucket are timed for so long.
+const WITHOUT_BUCKET_SECONDS: u32 = 15;
 /// The load runs for so long before anything counts.
 const SETTLES: Duration = Duration::from_secs(8);
 /// Topics are created until one has the leader that is wanted.
@@ -82,22 +87,27 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let stop = &AtomicBool::new(false);
     let (measured, kept) = thread::scope(|scope| {
         let load = (arguments.rate > 0).then(|| scope.spawn(|| steady::produce(leader, "load", arguments.rate, stop)));
-        let measured = measure(arguments, &cluster, leader, &probe);
+        let _awake = Awake::keep();
+        let measured = measure(arguments, &cluster, leader, &probe)
+            .and_then(|measured| Ok((measured, without_bucket(arguments, &cluster, leader)?)));
         stop.store(true, Ordering::Relaxed);
         (measured, load.map(|load| load.join().expect("the producer's thread does not panic")))
     });
-    let ((before, latencies, after), kept) = (measured?, kept.transpose()?.map(Amount::rate_mb));
+    let ((before, latencies, after), classic) = measured?;
+    let kept = kept.transpose()?.map(Amount::rate_mb);
     let consumed = Quantiles::of(&latencies.consumed);
     let rows = rows(consumed, &before, &after);
     let mean_above = mean_above_store(&latencies.consumed, &counts::difference(&before.counts, &after.counts));
     print(arguments, &rows, consumed, kept);
     println!("on average {mean_above:.2} ms above the store's PUT and GET");
+    println!("without the bucket, end to end p50 {:.2} ms, p99 {:.2} ms", classic.p50_ms, classic.p99_ms);
     let found = json!({
         "cluster": cluster.remarks,
         "seconds": arguments.seconds,
         "rate_mb": arguments.rate,
         "kept_mb": kept,
         "end_to_end_ms": { "p50": consumed.p50_ms, "p99": consumed.p99_ms },
+        "without_bucket_ms": { "p50": classic.p50_ms, "p99": classic.p99_ms },
         "mean_above_store_ms": mean_above,
         "figures": figures::to_json(&rows),
     });
@@ -111,15 +121,22 @@ fn measure(
     leader: Leader,
     probe: &str,
 ) -> Result<(Reading, Latencies, Reading), Failure> {
-    let _awake = Awake::keep();
     thread::sleep(SETTLES);
     let meter = Meter::new()?;
-    let every = Duration::from_millis(arguments.every);
-    let records =
-        usize::try_from(u64::from(arguments.seconds) * 1000 / arguments.every).expect("an hour of milliseconds");
-    let pace =
-        Pace { warm_up: PROBES_WARM_UP, records, record_bytes: PROBE_BYTES, every, acks: 1, read_at: ReadAt::Leader };
+    let pace = pace(arguments.seconds, arguments.every);
     Ok((read(cluster, leader, meter)?, end_to_end::run(leader, probe, pace)?, read(cluster, leader, meter)?))
+}
+
+/// Times single records that the follower gets from the leader.
+fn without_bucket(arguments: &Arguments, cluster: &Cluster, leader: Leader) -> Result<Quantiles, Failure> {
+    let topic = topic_at(&mut cluster.client()?, leader, "classic", Side::Bytes.topic_configs())?;
+    Ok(Quantiles::of(&end_to_end::run(leader, &topic, pace(WITHOUT_BUCKET_SECONDS, arguments.every))?.consumed))
+}
+
+fn pace(seconds: u32, every_ms: u64) -> Pace {
+    let records = usize::try_from((u64::from(seconds) * 1000).div_ceil(every_ms)).expect("an hour of milliseconds");
+    let every = Duration::from_millis(every_ms);
+    Pace { warm_up: PROBES_WARM_UP, records, record_bytes: PROBE_BYTES, every, acks: 1, read_at: ReadAt::Leader }
 }
 
 /// Creates a topic that this broker leads, and gives its name.
