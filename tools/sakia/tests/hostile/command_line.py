@@ -255,10 +255,14 @@ def what_bounds_a_peer_bounds_it(run):
 @check
 def limits_of_fetch_hold_over_two_shards(run):
     """One answer of several shards keeps the limits of one request."""
+    def twenty_large_fetches(own):
+        # A shard gives less while much is on its way to clients. With two of them nine answers have their whole length before that.
+        reading.twenty_large_fetches_stay_in_their_limit(own, full=9)
+
     with OwnCluster(run, {"shards": 2, "log.retention.check.interval.ms": 300}) as own:
         for one in (reading.small_fetches_reach_the_end_of_every_partition,
                     reading.first_batch_comes_whole_above_every_limit,
-                    reading.twenty_large_fetches_stay_in_their_limit,
+                    twenty_large_fetches,
                     reading.out_of_range_at_the_start_of_the_log):
             try:
                 one(own)

@@ -96,10 +96,10 @@ def offset_inside_a_batch_gives_the_whole_batch(run):
 
 
 @check
-def twenty_large_fetches_stay_in_their_limit(run):
+def twenty_large_fetches_stay_in_their_limit(run, full=20):
     """40 partitions of 1 MB, 10 MB asked for: no answer is more than one batch above it, nor is memory.
 
-    A shard gives less while much is on its way to clients. With two shards nine answers have their whole length before that.
+    At least `full` of them have their whole length.
     """
     shortest = (10 << 20) - 2 * 600_000
     topic = run.new_topic("wide", partitions=40)
@@ -124,7 +124,7 @@ def twenty_large_fetches_stay_in_their_limit(run):
         time.sleep(0.005)
     must(not wrong, f"{len(wrong)} failed: {wrong[:1]}")
     lengths.sort()
-    must(whole <= lengths[0] and shortest <= lengths[-9] and lengths[-1] <= (10 << 20) + whole, f"answers of {lengths}")
+    must(whole <= lengths[0] and shortest <= lengths[-full] and lengths[-1] <= (10 << 20) + whole, f"answers of {lengths}")
     grown = highest - before
     must(grown <= 20 * ((10 << 20) + whole) + 32 * MIB, f"memory grew by {grown // MIB} MiB")
 
