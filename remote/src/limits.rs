@@ -59,6 +59,9 @@ pub const STORE_QUEUE_MAX: usize = 256;
 /// Requests of one store thread in flight. At it: the next waits in the thread's queue.
 pub const STORE_IN_FLIGHT_MAX: usize = 64;
 
+/// How long one request for combined objects may take with its whole body. At it: its outcome is unknown.
+pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// How long a client keeps a connection that nobody uses. At it: closed, since stores close theirs after some 20 s, and a request that
 /// meets this fails.
 pub const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(15);

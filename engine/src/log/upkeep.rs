@@ -24,7 +24,7 @@ use crate::log::state::State;
 use crate::log::{Health, Log, LogError, LogSettings, Older};
 
 impl Log {
-    /// Rolls the active segment if its first record is older than `segment.ms`, also when nothing is appended.
+    /// Rolls the active segment if its first record is older than `segment.ms` or it is open beyond `open_max`, also when nothing is appended.
     ///
     /// # Errors
     /// `Closed`; `Offline`.

@@ -349,6 +349,14 @@ pub static BROKER: &[Setting] = &[
          that one.",
     ),
     row(
+        "remote.log.storage.request.timeout.ms",
+        ms(1000, 600_000),
+        "20000",
+        "How long one request to the slow store may take before it is sent again. Up to 64 parts of 4 MiB are under way for each of \
+         `remote.wal.store.threads`: raise it if the link carries less than that in this time. \
+         Whoever needs the answer to a lost request waits for so long, a new leader too.",
+    ),
+    row(
         "remote.log.manager.task.interval.ms",
         ms(1, I64),
         "30000",

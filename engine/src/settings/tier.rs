@@ -16,6 +16,8 @@ pub struct TierSettings {
     pub enabled: bool,
     /// Address of the slow store; empty if not set.
     pub url: String,
+    /// How long one request to it may take with its whole body.
+    pub request_timeout: Duration,
     /// How often closed segments are looked for, and old ones deleted.
     pub interval: Duration,
     /// Segments that are copied at once.
@@ -46,6 +48,7 @@ pub(super) fn read(values: &Values) -> Result<TierSettings, SettingsError> {
     let settings = TierSettings {
         enabled: values.switch("remote.log.storage.system.enable"),
         url: values.text("remote.log.storage.url").to_owned(),
+        request_timeout: limit(values, "remote.log.storage.request.timeout.ms"),
         interval: limit(values, "remote.log.manager.task.interval.ms"),
         copies_max: values.len("remote.log.manager.copier.thread.pool.size"),
         copy_quota: quota(values, "copy"),

@@ -47,7 +47,7 @@ pub const TIER_STALLED_MAX: usize = 1024;
 /// How long a part of which somebody has got the beginning stays for his next fetch. Longer would hold up those who read here and there.
 pub const TIER_BEGUN_KEPT: Duration = Duration::from_secs(2);
 
-/// How long one request to the slow store is tried.
+/// How long one request to the slow store is tried; longer, where a few attempts take more than that.
 pub const TIER_PATIENCE: Duration = Duration::from_secs(30);
 
 const _: () = assert!(TIER_CACHE_BYTES_PER_SHARD_MIN >= 4 * (TIER_PARTS_AHEAD + 1) * TIER_PART_BYTES / 2);

@@ -13,6 +13,7 @@ pub mod expiry;
 pub mod files;
 pub mod index;
 pub mod limits;
+mod patience;
 pub mod quota;
 pub mod reads;
 mod store;
@@ -20,29 +21,8 @@ pub mod transactions;
 
 pub use files::ContentsFiles;
 pub use index::{TierIndex, Tiered};
+pub use patience::patiently;
 pub use quota::{Quota, QuotaSettings};
 pub use reads::{Got, TierReads};
 pub(crate) use store::SharedTier;
 pub use store::TierStore;
-
-use sakia_io::{now, random_u64, sleep};
-use sakia_remote::StoreError;
-use sakia_remote::store::retry::{Decision, Retries, RetryPolicy};
-
-/// Asks the slow store until it answers, cannot answer otherwise, or [`limits::TIER_PATIENCE`] is over.
-///
-/// # Errors
-/// That of the last attempt.
-pub async fn patiently<T>(mut attempt: impl AsyncFnMut() -> Result<T, StoreError>) -> Result<T, StoreError> {
-    let policy = RetryPolicy { deadline: limits::TIER_PATIENCE, ..RetryPolicy::default() };
-    let mut retries = Retries::new(policy, now().as_duration());
-    loop {
-        match attempt().await {
-            Ok(answer) => return Ok(answer),
-            Err(error) => match retries.decide(&error, now().as_duration(), random_u64()) {
-                Decision::After(wait) => sleep(wait).await,
-                Decision::GiveUp => return Err(error),
-            },
-        }
-    }
-}

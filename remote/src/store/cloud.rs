@@ -22,7 +22,7 @@ use self::client::{CloudClient, Listings};
 use self::marks::Marks;
 use self::wire::Connector;
 use super::threads::ThreadedStore;
-use crate::limits::CONNECTION_IDLE_MAX;
+use crate::limits::{ATTEMPT_TIMEOUT, CONNECTION_IDLE_MAX};
 use crate::url::{AzUrl, GsUrl};
 
 /// How to reach a bucket, beside its URL.
@@ -48,7 +48,7 @@ impl CloudSettings {
             variables,
             threads: 1,
             connect_timeout: Duration::from_secs(1),
-            attempt_timeout: Duration::from_secs(4),
+            attempt_timeout: ATTEMPT_TIMEOUT,
             idle_timeout: CONNECTION_IDLE_MAX,
         }
     }

@@ -24,7 +24,7 @@ use self::volume::Volume;
 use super::threads::{Client, ThreadedStore};
 use super::{Listing, Put, StatusClass, StoreCounters, StoreError, Verb};
 use crate::key::ObjectKey;
-use crate::limits::FILE_CALLS_MAX;
+use crate::limits::{ATTEMPT_TIMEOUT, FILE_CALLS_MAX};
 use crate::url::FileUrl;
 
 /// How to use a folder as a bucket.
@@ -42,7 +42,7 @@ impl FileSettings {
     /// One thread, 4 s per attempt.
     #[must_use]
     pub fn new(url: FileUrl) -> Self {
-        Self { folder: url.folder, threads: 1, attempt_timeout: Duration::from_secs(4) }
+        Self { folder: url.folder, threads: 1, attempt_timeout: ATTEMPT_TIMEOUT }
     }
 }
 

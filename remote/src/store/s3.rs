@@ -13,7 +13,7 @@ use std::{fmt, io};
 
 use self::client::S3Client;
 use super::threads::ThreadedStore;
-use crate::limits::CONNECTION_IDLE_MAX;
+use crate::limits::{ATTEMPT_TIMEOUT, CONNECTION_IDLE_MAX};
 use crate::url::S3Url;
 
 /// Keys to sign with.
@@ -72,7 +72,7 @@ impl S3Settings {
             credentials: credentials.into(),
             threads: 1,
             connect_timeout: Duration::from_secs(1),
-            attempt_timeout: Duration::from_secs(4),
+            attempt_timeout: ATTEMPT_TIMEOUT,
             idle_timeout: CONNECTION_IDLE_MAX,
         }
     }

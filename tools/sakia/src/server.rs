@@ -115,8 +115,7 @@ fn start(settings: &Arc<Settings>) -> Result<Running, Failure> {
     }
     let mut tier = None;
     if settings.tier.enabled {
-        let open = || store::open(&settings.tier.url, settings.wal.store_threads);
-        let Opened { store, prefix, .. } = with_bulk_threads(open)?;
+        let Opened { store, prefix, .. } = with_bulk_threads(|| store::open_tier(&settings))?;
         tier = Some(TierStore { open: Arc::new(move || Rc::new(store.clone())), prefix });
     }
     start_broker(BrokerStart { settings, spawner, store: factory, registry, prefix, confirming, tier })

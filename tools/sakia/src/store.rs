@@ -8,6 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use sakia_engine::confirming::{Confirming, Confirms};
+use sakia_engine::settings::Settings;
 use sakia_io::{ShardSpec, Spawner, Threads, random_u64};
 use sakia_remote::ObjectStore;
 use sakia_remote::key::ObjectKey;
@@ -24,9 +25,17 @@ use crate::properties::variables;
 /// Pause before a bucket that did not answer is probed again.
 const PROBE_AGAIN: Duration = Duration::from_secs(30);
 
-/// Opens one bucket.
-pub(crate) fn open(url: &str, threads: usize) -> Result<Opened, Failure> {
-    open::open(url, threads, variables()).map_err(Failure::refused)
+/// How long one request of a tool may take: it may run far from the store.
+const TOOL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Opens one bucket for a tool.
+pub(crate) fn open(url: &str) -> Result<Opened, Failure> {
+    open::open(url, 1, TOOL_ATTEMPT_TIMEOUT, variables()).map_err(Failure::refused)
+}
+
+/// Opens the slow store of a broker.
+pub(crate) fn open_tier(Settings { tier, wal, .. }: &Settings) -> Result<Opened, Failure> {
+    open::open(&tier.url, wal.store_threads, tier.request_timeout, variables()).map_err(Failure::refused)
 }
 
 /// Opens each bucket that `remote.wal.storage.url` names, by their numbers.

@@ -45,7 +45,7 @@ pub(crate) fn run(command: &WalCommand) -> Result<(), Failure> {
 
 /// Reads from byte 0 until the head is whole.
 fn fetch(key: &str, url: &str) -> Result<Vec<u8>, Failure> {
-    let opened = store::open(url, 1)?;
+    let opened = store::open(url)?;
     let key = ObjectKey::new(&name_in_bucket(key, &opened.prefix));
     let name = key.to_string();
     let answer = store::on_a_shard(move || async move {

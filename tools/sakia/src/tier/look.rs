@@ -118,7 +118,7 @@ impl Known {
 /// Everything in the store that differs from what brokers know. Partitions join the cluster's of which no segment is known, and which have
 /// something there all the same: where their logs begin is not asked yet.
 pub(super) fn look_at_store(arguments: &StoreArguments, cluster: &mut Cluster) -> Result<Vec<Difference>, Failure> {
-    let opened = open(&arguments.url, 1)?;
+    let opened = open(&arguments.url)?;
     let space = TierSpace::new(&opened.prefix, &cluster.id);
     let (store, within) = (opened.store.clone(), space.clone());
     let there = ask(move || async move { partitions_there(&store, &within).await })?;

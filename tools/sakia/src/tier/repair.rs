@@ -269,7 +269,7 @@ fn delete(url: &str, left: Vec<Difference>) -> Result<(), Failure> {
     if left.is_empty() {
         return Ok(());
     }
-    let store = open(url, 1)?.store;
+    let store = open(url)?.store;
     let deleted = on_a_shard(move || async move {
         let (whole, single): (Vec<Difference>, Vec<Difference>) =
             left.into_iter().partition(|left| matches!(left.what, What::Forgotten { .. }));

@@ -6,6 +6,7 @@ Always: who reads is a consumer with settings as they are by default, to whom an
 import base64
 import struct
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from confluent_kafka import Consumer, Producer, TopicPartition
 
@@ -36,15 +37,39 @@ def value(number):
     return b"%08d " % number + TEXT_BYTES[start:start + VALUE_BYTES]
 
 
+def read(bootstrap, within, topic, numbers, client, partition=0):
+    """Each of these records, and nothing between them."""
+    consumer = Consumer({"bootstrap.servers": bootstrap, "client.id": client, "group.id": client,
+                         "enable.auto.commit": False, "auto.offset.reset": "error", "log_level": 2})
+    at, deadline = numbers.start, time.monotonic() + within
+    consumer.assign([TopicPartition(topic, partition, at)])
+    while at < numbers.stop:
+        assert time.monotonic() < deadline, f"{at} of {numbers.stop} records of {topic} in time"
+        for message in consumer.consume(1_000, timeout=1):
+            assert not message.error(), message.error()
+            assert (message.offset(), message.value()) == (at, value(at)), f"{topic}: {message.offset()} in place of {at}"
+            at += 1
+    consumer.close()
+
+
+def read_side_by_side(count, bootstrap, within, topic, numbers):
+    """So many consumers, each of all these records."""
+    with ThreadPoolExecutor(count) as pool:
+        list(pool.map(lambda number: read(bootstrap, within, topic, numbers, f"{topic}-{number}"), range(count)))
+
+
 class Tiered(Proxied):
     def __init__(self, options, name, settings):
         super().__init__(options, name, {**SETTINGS, **settings})
         self.is_full = options.full
+        self.read_within = self.length(600, 60)
+        # For brokers that start: what is never answered takes less time so.
+        self.haste = {"remote.log.storage.request.timeout.ms": 4_000}
         # Of topics, by their names.
         self.ids = {}
 
     def settings(self, node):
-        return {**super().settings(node), "remote.log.storage.url": self.slow_store(node)}
+        return {**super().settings(node), **self.haste, "remote.log.storage.url": self.slow_store(node)}
 
     def slow_store(self, node):
         return f"s3://{BUCKET}/cold?endpoint=http://127.0.0.1:{self.proxy.ports.get(node, self.base)}"
@@ -81,18 +106,7 @@ class Tiered(Proxied):
         assert producer.flush(60) == 0
 
     def read(self, topic, numbers, client="reader", partition=0):
-        """Each of these records, and nothing between them."""
-        consumer = Consumer({"bootstrap.servers": self.bootstrap, "client.id": client, "group.id": client,
-                             "enable.auto.commit": False, "auto.offset.reset": "error", "log_level": 2})
-        at, deadline = numbers.start, time.monotonic() + self.length(600, 60)
-        consumer.assign([TopicPartition(topic, partition, at)])
-        while at < numbers.stop:
-            assert time.monotonic() < deadline, f"{at} of {numbers.stop} records of {topic} in time"
-            for message in consumer.consume(1_000, timeout=1):
-                assert not message.error(), message.error()
-                assert (message.offset(), message.value()) == (at, value(at)), f"{topic}: {message.offset()} in place of {at}"
-                at += 1
-        consumer.close()
+        read(self.bootstrap, self.read_within, topic, numbers, client, partition)
 
     def wait_until_cold(self, topic, partition=0, node=1):
         """Until a broker's disk has the last segment alone."""

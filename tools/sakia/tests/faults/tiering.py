@@ -11,11 +11,12 @@ and `troubles`. Left out are tiering-2, as there are no transactions, and tierin
 
 import base64
 import datetime
+import multiprocessing
 import os
 import re
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 
 sys.path[:0] = [os.path.join(os.path.dirname(os.path.abspath(__file__)), os.pardir, name) for name in ("wire", "hostile")]
 
@@ -27,7 +28,7 @@ from client import EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING, LARGEST, LATEST, 
 from cluster import arguments, wait_for
 from proxied import SOURCES, run
 from proxy import Rule
-from tiered import ALONE, COPY_FINISHED, DELETE_FINISHED, METADATA, Tiered
+from tiered import ALONE, COPY_FINISHED, DELETE_FINISHED, METADATA, Tiered, read_side_by_side
 
 OPTIONS = arguments({
     "--port-base": {"type": int, "default": 26000},
@@ -211,16 +212,17 @@ def slow_reads(cluster, claims):
     """tiering-5: each GET takes two seconds."""
     began, times = time.monotonic(), []
     count, records = cluster.length(50, 3), cluster.length(*SLOW_RECORDS)
-    with (cluster.proxy.doing(Rule(troubles.slow(2), "GET", cluster.place("slow"))), ThreadPoolExecutor(count) as pool,
-          Connection(cluster.broker(1)) as client):
-        readers = [pool.submit(cluster.read, "slow", range(records), f"slow-{number}") for number in range(count)]
-        while not all(reader.done() for reader in readers):
+    # In this process the consumers would keep the proxy, and whoever is timed, waiting for the interpreter.
+    with (cluster.proxy.doing(Rule(troubles.slow(2), "GET", cluster.place("slow"))),
+          ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as apart, Connection(cluster.broker(1)) as client):
+        readers = apart.submit(read_side_by_side, count, cluster.bootstrap, cluster.read_within, "slow", range(records))
+        while not readers.done():
             for ask in (lambda: client.metadata(["plain"]), lambda: client.produce("plain", batches.good(1))):
                 asked = time.monotonic()
                 ask()
                 times.append(time.monotonic() - asked)
             time.sleep(0.01)
-    claims.check("tiering-5: consumers get on to the end", lambda: [reader.result() for reader in readers])
+    claims.check("tiering-5: consumers get on to the end", readers.result)
     gets = cluster.requests("GET", cluster.place("slow"), began)
     objects = len({get.key for get in gets})
     claims.judge("tiering-5: nothing is read again and again",
@@ -228,6 +230,19 @@ def slow_reads(cluster, claims):
     late = sorted(times)[len(times) * 99 // 100]
     claims.judge("tiering-5: others are served meanwhile", late > 0.2 and f"one of a hundred waits {late:.2f} s")
     claims.say(f"tiering-5: {len(gets)} GETs of {objects} objects; 99 of 100 other requests take {1000 * late:.0f} ms at most")
+
+
+def very_slow_reads(cluster, claims):
+    """tiering-5, with a broker as patient as it is by default: each GET takes six seconds, as many at once do on a narrow link."""
+    cluster.haste = {}
+    cluster.children[2].kill()
+    cluster.start(2)
+    cluster.wait_until_ready()
+    began, place = time.monotonic(), cluster.place(payers.SMALL)
+    with cluster.proxy.doing(Rule(troubles.slow(6), "GET", place)):
+        claims.check("tiering-5: a consumer gets on where a GET takes six seconds", lambda: cluster.read(payers.SMALL, range(1)))
+    keys = [get.key for get in cluster.requests("GET", place, began)]
+    claims.judge("tiering-5: and none is paid for twice", not 0 < len(keys) == len(set(keys)) and f"GETs of {keys}")
 
 
 def wrong_bytes(cluster, claims):
@@ -313,6 +328,8 @@ def test(cluster, claims):
         slow_reads(cluster, claims)
         error, took = largest.result()
     claims.judge("tiering-1: a search that has ended is not shown", cluster.purgatory("RemoteListOffsets", 1))
+    claims.judge("tiering-1: one that ran out of time is counted",
+                 not cluster.metric("kafka_server_delayedremotelistoffsetsmetrics_expires_total") and "none is")
     claims.judge("tiering-1: no largest time is told without the store", error not in RETRIABLE and f"error {error}")
     claims.judge("tiering-1: who asks for it waits no longer than it said",
                  took > 2 * ASKED_FOR and f"{took:.1f} s, not {ASKED_FOR}")
@@ -323,6 +340,7 @@ def test(cluster, claims):
     wrong_bytes(cluster, claims)
     check_store(cluster, claims)
     gone_topic(cluster, claims)
+    very_slow_reads(cluster, claims)
     claims.check("clean stop", cluster.stop)
 
 
