@@ -51,8 +51,9 @@ pub(crate) struct ServerArguments {
     input: Input,
 }
 
-/// What is told unless RUST_LOG says otherwise: the raft library tells its inner steps as if they were news.
-const TOLD: &str = "info,openraft=warn";
+/// What is told unless RUST_LOG says otherwise: the raft library tells its inner steps as if they were news, that of AWS each
+/// look at its keys.
+const TOLD: &str = "info,openraft=warn,aws_config=warn";
 
 /// Lines about what happens go to standard error.
 pub(crate) fn start_lines() {
