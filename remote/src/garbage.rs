@@ -6,7 +6,7 @@
 //! - The running stream is remembered as age marks (one per second), not as names: a put whose outcome never became
 //!   known lies between two marks and is deleted with them. Their clock is the caller's, who takes one that is never set.
 //! - Streams of this broker's earlier epochs are found by listing and aged by the bucket's own clock; so are the streams of brokers
-//!   that are not active, by the one that [`cleaner`] picks (R23).
+//!   that are not active, by the one that [`cleaner`] picks (R23). That listing also finds what a store put only after its name was deleted.
 //!
 //! Invariant: nothing is deleted before it is older than the retention.
 
@@ -38,13 +38,15 @@ pub struct Garbage {
     stream: StreamId,
     retention_ms: i64,
     marks: VecDeque<Mark>,
+    /// The marks have had all sequences below this one deleted.
+    deleted_below: u64,
 }
 
 impl Garbage {
     /// Nothing yet to delete.
     #[must_use]
     pub fn new(space: KeySpace, stream: StreamId, retention: Duration) -> Self {
-        Self { space, stream, retention_ms: millis(retention), marks: VecDeque::new() }
+        Self { space, stream, retention_ms: millis(retention), marks: VecDeque::new(), deleted_below: 0 }
     }
 
     /// Notes that the put of `sequence` began or ended at `now_ms`. Sequences ascend; gaps are filled.
@@ -87,6 +89,7 @@ impl Garbage {
         if deletion.stream != self.stream {
             return;
         }
+        self.deleted_below = self.deleted_below.max(deletion.through);
         while let Some(mark) = self.marks.front_mut() {
             if mark.sequences.end > deletion.through {
                 mark.sequences.start = mark.sequences.start.max(deletion.through);
@@ -111,27 +114,26 @@ impl Garbage {
     #[must_use]
     pub fn sweep(&self, page: &Listing, active: &BTreeSet<BrokerId>, now_ms: i64) -> Sweep {
         let is_left = |object: &&ListedObject| {
-            let stream = self.space.parse_wal_object(&object.key).map(|(stream, _)| stream);
-            stream.is_some_and(|stream| self.tended(stream, active).is_none())
+            self.space.parse_wal_object(&object.key).is_some_and(|place| self.tended(place, active).is_none())
                 && now_ms.saturating_sub(object.modified_ms) > self.retention_ms
         };
         let keys = page.objects.iter().filter(is_left).map(|object| object.key.clone());
         let keys = keys.take(DELETE_KEYS_MAX).collect();
         let last = page.objects.last().filter(|_| page.more == More::Yes).map(|object| &object.key);
         let next_after = last.map(|key| {
-            let stream = self.space.parse_wal_object(key).map(|(stream, _)| stream);
-            let tended = stream.and_then(|stream| self.tended(stream, active));
+            let tended = self.space.parse_wal_object(key).and_then(|place| self.tended(place, active));
             tended.map_or_else(|| key.clone(), |prefix| ObjectKey::past(&prefix))
         });
         Sweep { keys, next_after }
     }
 
-    /// The names around this stream that are deleted without a listing, or by another broker; `None`: it is left over.
-    fn tended(&self, stream: StreamId, active: &BTreeSet<BrokerId>) -> Option<String> {
+    /// The names around this object that are deleted without a listing, or by another broker; `None`: it is left over.
+    fn tended(&self, (stream, sequence): (StreamId, u64), active: &BTreeSet<BrokerId>) -> Option<String> {
         if stream.broker != self.stream.broker {
             return active.contains(&stream.broker).then(|| self.space.broker_prefix(stream.broker));
         }
-        (stream.broker_epoch >= self.stream.broker_epoch).then(|| self.space.stream_prefix(stream))
+        let is_ahead = (stream.broker_epoch, sequence) >= (self.stream.broker_epoch, self.deleted_below);
+        is_ahead.then(|| self.space.stream_prefix(stream))
     }
 }
 
@@ -252,6 +254,19 @@ mod tests {
         let sweep = garbage().sweep(&page, &brokers(&[1, 2]), HOUR_MS + 1);
         assert_eq!(sweep.keys, [space.wal_object(stream(1, 9), 1), space.wal_object(stream(3, 12), 1)]);
         assert_eq!(sweep.next_after, None);
+    }
+
+    #[test]
+    fn a_sweep_takes_what_was_put_after_its_name_was_deleted() {
+        let mut garbage = garbage();
+        garbage.note(1, 0);
+        garbage.note(2, HOUR_MS);
+        garbage.deleted(&garbage.due(HOUR_MS + 1).expect("the first is due"));
+        let late = listed(stream(1, 10), 0);
+        let marked = ListedObject { key: garbage.space.wal_object(stream(1, 10), 2), ..late };
+        let sweep = |objects| garbage.sweep(&Listing { objects, more: More::Yes }, &brokers(&[1]), HOUR_MS + 1);
+        assert_eq!(sweep(vec![late.clone()]).next_after.as_ref(), Some(&late.key), "more of them may follow");
+        assert_eq!(sweep(vec![late.clone(), marked]).keys, [late.key]);
     }
 
     #[test]
