@@ -52,8 +52,10 @@ def read(bootstrap, within, topic, numbers, client, partition=0):
     consumer.close()
 
 
-def read_side_by_side(count, bootstrap, within, topic, numbers):
-    """So many consumers, each of all these records."""
+def read_side_by_side(text, count, bootstrap, within, topic, numbers):
+    """So many consumers, each of all these records, in a process that is given the writer's text: the sources may have changed since."""
+    global TEXT_BYTES
+    TEXT_BYTES = text
     with ThreadPoolExecutor(count) as pool:
         list(pool.map(lambda number: read(bootstrap, within, topic, numbers, f"{topic}-{number}"), range(count)))
 

@@ -28,7 +28,7 @@ from client import EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING, LARGEST, LATEST, 
 from cluster import arguments, wait_for
 from proxied import SOURCES, run
 from proxy import Rule
-from tiered import ALONE, COPY_FINISHED, DELETE_FINISHED, METADATA, Tiered, read_side_by_side
+from tiered import ALONE, COPY_FINISHED, DELETE_FINISHED, METADATA, TEXT_BYTES, Tiered, read_side_by_side
 
 OPTIONS = arguments({
     "--port-base": {"type": int, "default": 26000},
@@ -215,7 +215,7 @@ def slow_reads(cluster, claims):
     # In this process the consumers would keep the proxy, and whoever is timed, waiting for the interpreter.
     with (cluster.proxy.doing(Rule(troubles.slow(2), "GET", cluster.place("slow"))),
           ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as apart, Connection(cluster.broker(1)) as client):
-        readers = apart.submit(read_side_by_side, count, cluster.bootstrap, cluster.read_within, "slow", range(records))
+        readers = apart.submit(read_side_by_side, TEXT_BYTES, count, cluster.bootstrap, cluster.read_within, "slow", range(records))
         while not readers.done():
             for ask in (lambda: client.metadata(["plain"]), lambda: client.produce("plain", batches.good(1))):
                 asked = time.monotonic()
