@@ -465,6 +465,13 @@ impl PartitionImage {
         self.open_run().filter(|run| self.wal_ack == WalAck::Object && run.end.is_none())
     }
 
+    /// Whether the partition cannot serve clients: it has no leader, or it has `remote.wal.ack=object` and its leader has
+    /// not finished recovering the log from the remote WAL.
+    #[must_use]
+    pub fn is_offline(&self) -> bool {
+        self.leader.is_none() || (self.wal_ack == WalAck::Object && self.open_run().is_none())
+    }
+
     /// Whether the broker may be taken for one that holds everything that was acknowledged.
     #[must_use]
     pub fn is_eligible(&self, broker: BrokerId) -> bool {

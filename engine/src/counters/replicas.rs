@@ -24,7 +24,7 @@ pub struct ReplicaCounters {
     pub under_min_isr: Gauges,
     /// Led partitions that will not when one more replica is lost.
     pub at_min_isr: Gauges,
-    /// Partitions here whose log folder failed.
+    /// Replicas on this broker that cannot serve clients.
     pub offline: Gauges,
     /// Log folders that failed.
     pub offline_folders: Gauge,
@@ -92,7 +92,7 @@ impl ReplicaCounters {
             offline: by_shard(
                 "kafka_server_replicamanager_offlinereplicacount",
                 "kafka.server:type=ReplicaManager,name=OfflineReplicaCount",
-                "Partitions here whose log folder failed.",
+                "Replicas whose log has failed, cannot be opened, or is still being recovered from the remote WAL.",
             ),
             offline_folders: registry.gauges(offline_folders).with(&[]),
             sync_micros: registry.quantiles(syncs, LATENCY_MICROS).with(&[]),

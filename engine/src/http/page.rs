@@ -172,7 +172,7 @@ impl Counts {
             counts.topics += 1;
             for partition in &topic.partitions {
                 counts.partitions += 1;
-                counts.offline += usize::from(partition.leader.is_none());
+                counts.offline += usize::from(partition.is_offline());
                 counts.under_replicated += usize::from(partition.isr.len() < partition.replicas.len());
             }
         }

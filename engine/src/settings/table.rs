@@ -425,7 +425,9 @@ pub static BROKER: &[Setting] = &[
         "remote.log.metadata.topic.replication.factor",
         count(1, 100),
         "3",
-        "Replicas of `__remote_log_metadata`. With fewer brokers than that it is not created, and nothing is tiered.",
+        "Replicas of `__remote_log_metadata`. With fewer brokers, the topic is not created and nothing is tiered. \
+         Tiering pauses while fewer than two replicas are in sync. With `1`, WAL objects of \
+         `remote.wal.ack=object` topics are kept until retention deletes their records.",
     ),
     row(
         "remote.log.metadata.topic.retention.ms",

@@ -31,7 +31,7 @@ impl Shard {
                 Some(_) if is_planted(Planted::NeededDeleted) => true,
                 // A copy of a read replica may start later than the log does.
                 Some(is_replica) => {
-                    is_replica && self.partition(key).is_some_and(|partition| partition.lies_elsewhere() >= *end)
+                    is_replica && self.partition(key).is_some_and(|partition| partition.wal_retained_from(self) >= *end)
                 }
             }
         })

@@ -34,6 +34,7 @@ use sakia_controller::image::{BrokerImage, Standing, TopicImage, WalAck};
 use sakia_io::{Arena, Moment, Reply, Sender, Signal, oneshot};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, PartitionKey, TopicId};
+use sakia_remote::tier::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
 use tracing::warn;
 
 use crate::combiner::BucketState;
@@ -166,6 +167,10 @@ impl Shard {
         // The controller elects by its own value of this one; leaders acknowledge by the same.
         let min_insync = self.with_image(|image| image.topic_config(topic, "min.insync.replicas")?.parse().ok());
         settings.min_insync = min_insync.unwrap_or(settings.min_insync);
+        if topic.name == TIER_METADATA_TOPIC {
+            // No topic config may lower this. A leader caps it at the partition's number of replicas.
+            settings.min_insync = settings.min_insync.max(TIER_METADATA_MIN_INSYNC_REPLICAS);
+        }
         let settings = Rc::new(settings);
         self.topic_settings.borrow_mut().insert(topic.id, settings.clone());
         settings

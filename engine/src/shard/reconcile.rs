@@ -62,6 +62,11 @@ impl Pending {
         into.borrow_mut().insert(key);
     }
 
+    /// Counts the partitions that match `filter` and whose last attempt to open the log or change role failed.
+    pub(super) fn count_failed(&self, filter: impl Fn(&PartitionKey) -> bool) -> usize {
+        self.failed.borrow().keys().filter(|key| filter(key)).count()
+    }
+
     fn next_removal(&self) -> Option<PartitionKey> {
         self.take_first(&self.removals)
     }

@@ -10,7 +10,7 @@ use sakia_controller::apply::check_topic_name;
 use sakia_io::{Class, Moment, Reply, now, sleep, spawn, timeout};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
-use sakia_remote::tier::TIER_METADATA_TOPIC;
+use sakia_remote::tier::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
 use tracing::{info, warn};
 
 use super::controllers::{Answer, Line};
@@ -157,9 +157,9 @@ fn topic(name: &str, settings: &Settings) -> CreatableTopic {
     // It is replayed whole: without compaction a group would lose its offsets by any deletion, and the slow store its segments.
     let kept_ms = kept.map_or_else(|| "-1".to_owned(), |kept| kept.as_millis().to_string());
     let mut configs = vec![config("retention.ms", &kept_ms), config("retention.bytes", "-1")];
-    if name == TIER_METADATA_TOPIC && replicas > 2 {
-        // What it says outlives a disk, or it is not said: local segments go by it.
-        configs.push(config("min.insync.replicas", "2"));
+    if name == TIER_METADATA_TOPIC && replicas >= TIER_METADATA_MIN_INSYNC_REPLICAS {
+        // Leaders enforce this minimum in any case. The controller needs it to track eligible leader replicas.
+        configs.push(config("min.insync.replicas", &TIER_METADATA_MIN_INSYNC_REPLICAS.to_string()));
     }
     CreatableTopic {
         num_partitions: i32::try_from(partitions).expect("the range of the setting fits"),

@@ -68,7 +68,7 @@ impl ControllerGauges {
             offline_partitions: gauge(
                 "kafka_controller_kafkacontroller_offlinepartitionscount",
                 "kafka.controller:type=KafkaController,name=OfflinePartitionsCount",
-                "Partitions without a leader",
+                "Partitions that have no leader, or whose leader has not yet recovered its log from the remote WAL",
             ),
             imbalance: gauge(
                 "kafka_controller_kafkacontroller_preferredreplicaimbalancecount",
@@ -126,7 +126,7 @@ impl ControllerGauges {
         let (mut partitions, mut offline, mut imbalance) = (0, 0, 0);
         for (_, partition) in image.partitions() {
             partitions += 1;
-            offline += usize::from(partition.leader.is_none());
+            offline += usize::from(partition.is_offline());
             imbalance += usize::from(partition.leader != partition.replicas.first().copied());
         }
         self.partitions.set(number(partitions));

@@ -182,7 +182,7 @@ impl Opening<'_> {
             first_object: place.first_object,
             start,
             log_start: log.start(),
-            elsewhere: self.partition.lies_elsewhere(),
+            elsewhere: self.partition.wal_retained_from(self.shard),
         };
         match ask_for_run(self.shard, place, run).await {
             ErrorCode::None => {}

@@ -73,7 +73,7 @@ impl Partition {
         while self.awaits_run.get() {
             sleep(LOOK).await;
         }
-        let (log_start, elsewhere) = (self.log.start(), self.lies_elsewhere());
+        let (log_start, elsewhere) = (self.log.start(), self.wal_retained_from(shard));
         let record = shard.with_image(|image| image.partition(&self.key).cloned());
         let record = record.filter(|record| self.leads_in(record.leader_epoch));
         let record = record.ok_or_else(|| Refusal::code(ErrorCode::NotLeaderOrFollower))?;
@@ -94,7 +94,7 @@ impl Partition {
 
     /// Whether the metadata still has runs of which this leader needs nothing. Until it forgets them their objects stay (R22).
     pub(in crate::shard) fn has_runs_to_forget(&self, shard: &Shard) -> bool {
-        let elsewhere = self.lies_elsewhere();
+        let elsewhere = self.wal_retained_from(shard);
         self.is_leader()
             && shard.with_image(|image| image.partition(&self.key).is_some_and(|record| has_passed(record, elsewhere)))
     }

@@ -17,7 +17,8 @@ use sakia_metrics::label_value;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
-use sakia_remote::tier::{Contents, TierEvent};
+use sakia_remote::tier::event::place_of;
+use sakia_remote::tier::{Contents, TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC, TierEvent};
 
 use super::Partition;
 use crate::counters::replicas::Waits;
@@ -161,6 +162,21 @@ impl Partition {
     pub(in crate::shard) fn lies_elsewhere(&self) -> Offset {
         let copied = if self.is_tiered() { self.surely_copied() } else { Offset::ZERO };
         copied.max(self.log.start())
+    }
+
+    /// The first offset whose WAL objects must be kept.
+    ///
+    /// A WAL object survives the loss of any disk, so a remote segment replaces it only if the segment's metadata does too.
+    /// If the metadata partition has a single replica, WAL objects are kept until retention deletes their records.
+    #[must_use]
+    pub(in crate::shard) fn wal_retained_from(&self, shard: &Shard) -> Offset {
+        let is_metadata_replicated = shard.with_image(|image| {
+            image.topic_named(TIER_METADATA_TOPIC).is_some_and(|topic| {
+                let metadata_partition = &topic.partitions[place_of(&self.key, topic.partitions.len()).index()];
+                metadata_partition.replicas.len() >= TIER_METADATA_MIN_INSYNC_REPLICAS
+            })
+        });
+        if is_metadata_replicated { self.lies_elsewhere() } else { self.log.start() }
     }
 
     /// Segments above are the only place of their records, as far as this replica knows.
