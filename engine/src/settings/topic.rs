@@ -22,6 +22,8 @@ const SEGMENT_AGE_MIN: Duration = Duration::from_secs(1);
 pub enum CleanupPolicy {
     /// They are deleted by age, size, or log start.
     Delete,
+    /// They are never deleted by age or size. This stands in for compaction on `__consumer_offsets` and cannot be configured.
+    Retain,
 }
 
 /// How much of a tiered topic stays on the disks, by one measure.
@@ -161,6 +163,9 @@ impl TopicSettings {
     /// this broker's defaults say.
     #[must_use]
     pub fn kept_on_disks(&self) -> RetentionSettings {
+        if self.cleanup == CleanupPolicy::Retain {
+            return RetentionSettings { bytes: None, age: None };
+        }
         let Self { retention: age, retention_bytes: bytes, .. } = *self;
         match self.copies_to_tier() {
             true => {

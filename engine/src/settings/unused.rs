@@ -327,7 +327,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             &["log.flush.offset.checkpoint.interval.ms", "log.flush.start.offset.checkpoint.interval.ms"],
         ),
         (
-            "Logs of `__consumer_offsets` are kept as other logs are; waits for them are fixed.",
+            "`__consumer_offsets` is stored like any other topic, except that retention never applies to it. Its timeouts are fixed.",
             &[
                 "offsets.commit.timeout.ms",
                 "offsets.load.buffer.size",

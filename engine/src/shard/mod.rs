@@ -48,7 +48,7 @@ use crate::placement::Placement;
 use crate::replication::WalIndex;
 use crate::right_of_way::RightOfWay;
 use crate::room::Room;
-use crate::settings::{Settings, TopicSettings};
+use crate::settings::{CleanupPolicy, Settings, TopicSettings};
 
 pub(crate) use announcements::WAL_METADATA_TOPIC;
 pub use coordination::Coordination;
@@ -157,10 +157,17 @@ impl Shard {
             return known.clone();
         }
         let defaults = &self.settings.topic_defaults;
-        // This broker's partition tells of its own objects: it is of use as long as they live.
-        let of_objects = (topic.name == WAL_METADATA_TOPIC).then(|| defaults.kept_for(self.settings.wal.retention));
+        let defaults = match topic.name.as_str() {
+            // WAL metadata records are useful only as long as the objects that they describe exist.
+            WAL_METADATA_TOPIC => defaults.kept_for(self.settings.wal.retention),
+            // Kafka compacts this topic, so retention configs are accepted but never delete committed offsets.
+            OFFSETS_TOPIC => TopicSettings { cleanup: CleanupPolicy::Retain, ..defaults.clone() },
+            // Remote segments cannot be found without their events, so only the topic's own config may expire them.
+            TIER_METADATA_TOPIC => TopicSettings { retention: None, retention_bytes: None, ..defaults.clone() },
+            _ => defaults.clone(),
+        };
         // The controller checked every entry before it was committed; only a newer version knows the others.
-        let (mut settings, refused) = of_objects.as_ref().unwrap_or(defaults).with_committed(&topic.configs);
+        let (mut settings, refused) = defaults.with_committed(&topic.configs);
         for error in refused {
             warn!(topic = topic.name, %error, "an entry of this topic has no effect here");
         }
