@@ -143,6 +143,7 @@ impl Settings {
     pub fn from_properties(texts: &BTreeMap<String, String>) -> Result<(Self, Vec<Warning>), SettingsError> {
         let (values, warnings) = Values::check(texts)?;
         let roles = roles(&values)?;
+        require_plaintext_listeners(&values)?;
         let (client, controller) = split_listeners(&values)?;
         if roles.contains(&Role::Broker) && client.is_empty() {
             return Err(missing("listeners", "a broker needs a listener, as `PLAINTEXT://127.0.0.1:9092`"));
@@ -240,6 +241,42 @@ fn listener(key: &'static str, text: &str) -> Result<Listener, SettingsError> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let port = port.parse().map_err(|_| malformed())?;
     Ok(Listener { name: name.to_ascii_uppercase(), host: host.to_owned(), port })
+}
+
+/// Rejects a config in which a listener in use requires TLS or SASL, because it would be served without either.
+///
+/// As in Kafka, a listener's protocol comes from `listener.security.protocol.map`, and a listener that is named after a
+/// protocol uses that protocol by default. Map entries for unused listeners are allowed: Kafka's default map has them.
+fn require_plaintext_listeners(values: &Values) -> Result<(), SettingsError> {
+    const MAP: &str = "listener.security.protocol.map";
+    const INTER_BROKER: &str = "inter.broker.listener.name";
+    let is_secured = |protocol: &str| matches!(protocol, "SSL" | "SASL_PLAINTEXT" | "SASL_SSL");
+    let mut protocols = BTreeMap::new();
+    for entry in values.list(MAP) {
+        let (name, protocol) = entry.split_once(':').unwrap_or((entry, ""));
+        let (name, protocol) = (name.trim().to_ascii_uppercase(), protocol.trim().to_ascii_uppercase());
+        if protocol != "PLAINTEXT" && !is_secured(&protocol) {
+            return Err(bad(MAP, entry, "must be NAME:PROTOCOL with PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL"));
+        }
+        if protocols.insert(name, (protocol, entry)).is_some() {
+            return Err(bad(MAP, entry, "a listener may be mapped only once"));
+        }
+    }
+    let in_use = ["listeners", "advertised.listeners", "controller.listener.names"]
+        .into_iter()
+        .flat_map(|key| values.list(key).map(move |text| (key, text)))
+        .chain(values.texts().get(INTER_BROKER).map(|text| (INTER_BROKER, text.trim())));
+    for (key, text) in in_use {
+        let name = text.split_once("://").map_or(text, |(name, _)| name).to_ascii_uppercase();
+        let (key, text, protocol) =
+            protocols.get(&name).map_or((key, text, &name), |(protocol, entry)| (MAP, entry, protocol));
+        if is_secured(protocol) {
+            let reason =
+                format!("listener {name} requires {protocol}, but only PLAINTEXT is supported (no TLS or SASL)");
+            return Err(bad(key, text, &reason));
+        }
+    }
+    Ok(())
 }
 
 fn split_listeners(values: &Values) -> Result<(Vec<Listener>, Vec<Listener>), SettingsError> {

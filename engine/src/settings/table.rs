@@ -77,6 +77,13 @@ pub static BROKER: &[Setting] = &[
     ),
     row("controller.listener.names", Kind::List, "CONTROLLER", "Which listeners belong to the controller."),
     row(
+        "listener.security.protocol.map",
+        Kind::List,
+        "",
+        "Security protocol of each listener, `NAME:PROTOCOL`. The process does not start unless \
+         every listener in use is `PLAINTEXT`.",
+    ),
+    row(
         "controller.quorum.voters",
         Kind::List,
         "",

@@ -336,7 +336,6 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
                 "offsets.topic.segment.bytes",
             ],
         ),
-        ("Every listener is PLAINTEXT for now.", &["listener.security.protocol.map"]),
         ("Brokers use the first client listener.", &["inter.broker.listener.name"]),
         ("There is no authorizer that a listener would wait for.", &["early.start.listeners"]),
         (
