@@ -116,13 +116,15 @@ pub static BROKER: &[Setting] = &[
         "num.partitions",
         count(1, 10_000),
         "1",
-        "Partitions of a topic that is created without a number. Controllers read it, not brokers.",
+        "Partitions of a topic that is created without a number. CreateTopics uses the controller's value. \
+         Automatic creation uses the broker's value if it is set, and the controller's otherwise.",
     ),
     row(
         "default.replication.factor",
         count(1, 100),
         "1",
-        "Replicas of a topic that is created without a number. Controllers read it, not brokers.",
+        "Replicas of a topic that is created without a number. CreateTopics uses the controller's value. \
+         Automatic creation uses the broker's value if it is set, and the controller's otherwise.",
     ),
     row(
         "min.insync.replicas",

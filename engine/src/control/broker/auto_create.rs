@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_controller::apply::check_topic_name;
+use sakia_controller::limits::TOPIC_PARTITIONS_MAX;
 use sakia_io::{Class, Moment, Reply, now, sleep, spawn, timeout};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
@@ -55,9 +56,11 @@ impl Broker {
             let image = self.image.borrow();
             wanted.iter().filter(|name| missing(&image, name)).map(|name| topic(name, &self.settings)).collect()
         };
-        if !topics.is_empty() {
+        // The controller limits the total number of partitions that one request asks for explicitly.
+        let most_partitions = topics.iter().filter_map(|topic| usize::try_from(topic.num_partitions).ok()).max();
+        for topics in topics.chunks((TOPIC_PARTITIONS_MAX / most_partitions.unwrap_or(1)).max(1)) {
             let timeout_ms = i32::try_from(AUTO_CREATE_MAX.as_millis()).expect("a few seconds");
-            let request = CreateTopicsRequest { topics, timeout_ms, validate_only: false };
+            let request = CreateTopicsRequest { topics: topics.to_vec(), timeout_ms, validate_only: false };
             let results = self.ask_for_topics(&request, deadline).await;
             self.tell_of_offsets_topic(&results);
             codes.extend(results);
@@ -140,10 +143,14 @@ fn code_for_client(code: i16) -> ErrorCode {
 }
 
 fn topic(name: &str, settings: &Settings) -> CreatableTopic {
+    // As in Kafka (KIP-1211), a default that is set on this broker wins. Otherwise -1 selects the controller's default.
+    let if_set = |key: &str, value: usize| settings.texts.contains_key(key).then_some(value);
     let plain = CreatableTopic {
         name: name.to_owned(),
-        num_partitions: -1,
-        replication_factor: -1,
+        num_partitions: if_set("num.partitions", settings.partitions_default)
+            .map_or(-1, |count| i32::try_from(count).expect("the range of the setting fits")),
+        replication_factor: if_set("default.replication.factor", settings.replication_default)
+            .map_or(-1, |count| i16::try_from(count).expect("the range of the setting fits")),
         ..CreatableTopic::default()
     };
     let tier = &settings.tier;
