@@ -1,4 +1,4 @@
-//! All checks of a client's batch: header, CRC, record walk.
+//! Benchmarks the validation of produced and replicated batches: header, CRC and record structure.
 
 use std::hint::black_box;
 
@@ -24,11 +24,11 @@ fn main() {
         ("1 MiB, 512 records", batch(512, 2_030, Compression::None)),
         ("16 KiB, 150 records, lz4", batch(150, 100, Compression::Lz4)),
     ] {
-        time(&format!("check of a client's batch, {label}"), Per::Bytes(bytes.len()), || {
+        time(&format!("validate produced batch, {label}"), Per::Bytes(bytes.len()), || {
             black_box(RawBatch::new(black_box(&bytes)).framed(9).and_then(|batch| batch.check(&limits)))
-                .expect("it is good");
+                .expect("valid batch");
         });
-        time(&format!("check of a replicated batch, {label}"), Per::Bytes(bytes.len()), || {
+        time(&format!("validate replicated batch, {label}"), Per::Bytes(bytes.len()), || {
             assert_eq!(black_box(check_replicated(black_box(&bytes)).count()), 1, "one batch");
         });
     }

@@ -1,4 +1,5 @@
-//! What a follower's fetch of 100 partitions costs in decisions: check, state, plan; with and without new references.
+//! Benchmarks the leader's decision logic for a follower fetch of 100 partitions: validation, follower state update and
+//! planning, with and without new WAL object references.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -24,7 +25,7 @@ const EPOCH: LeaderEpoch = LeaderEpoch::new(1);
 const REGISTERED: BrokerEpoch = BrokerEpoch::new(100);
 const FALLBACK: Duration = Duration::from_secs(1);
 const NOW: Duration = Duration::from_secs(10);
-/// Every partition holds so many records, in slices of `SLICE`; the last slice is new.
+/// The number of records in each partition. They are divided into slices of `SLICE` records.
 const STORED: i64 = 1000;
 const SLICE: i64 = 10;
 
@@ -44,14 +45,14 @@ fn main() {
         time(&format!("fetch of 100 partitions, {label}"), Per::Things(partitions.len()), || {
             request += 1;
             let planned = answer(&mut partitions, &index, &epochs, request, Offset::new(end));
-            assert_eq!(planned > 0, end < STORED, "references when something is new");
+            assert_eq!(planned > 0, end < STORED, "references are returned only when there is new data");
             black_box(planned);
         });
     }
 }
 
-/// Checks, takes and plans all partitions of one fetch; gives the number of references. Each is a new session, so that
-/// what was handed out before is handed out again.
+/// Validates, applies and plans all partitions of one fetch, and returns the number of references. Each call uses a new
+/// session, so that references that were already sent are planned again.
 fn answer(partitions: &mut [Led], index: &WalIndex, epochs: &EpochCache, request: u64, end: Offset) -> usize {
     let mut budget = ReplyBudget::new(10 << 20);
     let mut references = 0;
@@ -68,7 +69,7 @@ fn answer(partitions: &mut [Led], index: &WalIndex, epochs: &EpochCache, request
             bytes_until: None,
         };
         let log = LeaderLog { start: Offset::ZERO, appended: Offset::new(STORED), epochs };
-        let checked = check_fetch(fetch, &led.leader, log).expect("it fits the log");
+        let checked = check_fetch(fetch, &led.leader, log).expect("fetch must be consistent with the log");
         black_box(led.leader.on_follower_fetch(&checked, NOW));
         let situation = Situation {
             key: led.key,
@@ -118,7 +119,7 @@ fn led(number: i32, index: &mut WalIndex, epochs: &EpochCache) -> Led {
     Led { key, leader: LeaderState::new(leadership, Duration::ZERO), upload }
 }
 
-/// Slice of one partition in an object that holds one of every partition.
+/// Returns the slice of one partition in a WAL object that contains one slice per partition.
 fn slice(sequence: u64, number: i32, base: i64) -> IndexedSlice {
     let slice = u32::try_from(number).expect("below 100");
     let start = 9_000 + slice * 1_000;

@@ -1,5 +1,7 @@
-//! What a leader reads and writes for one fetch of 1,000 partitions that all grew: by Kafka's rows, as the first fetch of a
-//! connection has them, and by a table, as all later ones do.
+//! Benchmarks the leader's decoding and encoding for a fetch of 1,000 partitions that all have new records.
+//!
+//! It compares the full Kafka encoding, which the first fetch on a connection uses, with the incremental session
+//! encoding that later fetches use.
 
 use std::hint::black_box;
 
@@ -19,15 +21,15 @@ use sakia_remote::wal_tag::{Change, FetchPlace, ReplyMode, RowState, WalRequest,
 const PARTITIONS: i32 = 1000;
 const TOPIC: Uuid = Uuid::from_bytes([7; 16]);
 const VERSION: i16 = 17;
-/// Records of each partition since the fetch before.
+/// The number of records appended to each partition since the previous fetch.
 const GROWTH: OffsetDelta = OffsetDelta::new(3);
 
 fn main() {
     let per = Per::Things(usize::try_from(PARTITIONS).expect("small"));
     let (frame, body_at) = request();
     let mut view = FetchView::new();
-    time("fetch of 1000 partitions, Kafka's rows", per, || {
-        view.decode(&frame, body_at, VERSION).expect("it was encoded");
+    time("fetch of 1000 partitions, full request", per, || {
+        view.decode(&frame, body_at, VERSION).expect("valid request");
         black_box(view.partition_count());
         black_box(answer_rows());
     });
@@ -37,47 +39,47 @@ fn main() {
     });
     let mut table = FetchTable::begin(rows.collect(), 1);
     let (changes, mut number) = (changes(), 0);
-    time("fetch of 1000 partitions, changes to a table", per, || {
+    time("fetch of 1000 partitions, incremental request", per, || {
         number += 1;
         black_box(answer_changes(&mut table, number, &changes));
     });
 }
 
-/// A follower's first fetch, and where its body begins.
+/// Encodes a follower's first fetch and returns the frame with the position of its body.
 fn request() -> (Bytes, usize) {
     let row = |partition| FetchPartition { partition, partition_max_bytes: 1 << 20, ..FetchPartition::default() };
     let partitions = (0..PARTITIONS).map(row).collect();
     let topics = vec![FetchTopic { topic_id: TOPIC, partitions, ..FetchTopic::default() }];
     let request = FetchRequest { topics, ..FetchRequest::default() };
     let header = RequestHeader { api_key: ApiKey::Fetch, api_version: VERSION, correlation_id: 1, client_id: None };
-    let frame = encode_request(&header, &request).expect("it fits").slice(LENGTH_BYTES..);
+    let frame = encode_request(&header, &request).expect("request must encode").slice(LENGTH_BYTES..);
     let mut reader = Reader::new(&frame);
-    RequestHeader::decode(&mut reader).expect("it was encoded");
+    RequestHeader::decode(&mut reader).expect("valid header");
     let body_at = reader.position();
     (frame, body_at)
 }
 
 fn answer_rows() -> Vec<Bytes> {
-    let mut writer = FetchResponseWriter::new(VERSION, FetchResponseStart::default(), 1).expect("it fits");
-    writer.topic(TopicRef::Id(TOPIC), usize::try_from(PARTITIONS).expect("small")).expect("it fits");
+    let mut writer = FetchResponseWriter::new(VERSION, FetchResponseStart::default(), 1).expect("response must encode");
+    writer.topic(TopicRef::Id(TOPIC), usize::try_from(PARTITIONS).expect("small")).expect("response must encode");
     for index in 0..PARTITIONS {
         let row = FetchedPartition { index, high_watermark: Some(Offset::new(7)), ..FetchedPartition::default() };
-        writer.partition(&row, []).expect("it fits");
+        writer.partition(&row, []).expect("response must encode");
     }
-    writer.finish(&[], None).expect("it fits")
+    writer.finish(&[], None).expect("response must encode")
 }
 
-/// The field of a follower's later fetches.
+/// Encodes the Sakia-specific tagged field of an incremental fetch.
 fn changes() -> Bytes {
     let change = |row| Change { row, growth: GROWTH, state: None };
     let changes = (0..PARTITIONS.unsigned_abs()).map(change).collect();
     WalRequest { place: FetchPlace::default(), wants: Wants::References, changes }.encode()
 }
 
-/// Everything was committed that the fetch reports.
+/// Applies an incremental fetch and encodes a response in which all reported offsets are committed.
 fn answer_changes(table: &mut FetchTable, number: u64, request: &[u8]) -> Bytes {
-    let request = WalRequest::decode(request).expect("it was encoded");
-    table.take(number, &request.changes).expect("it goes on");
+    let request = WalRequest::decode(request).expect("valid request");
+    table.take(number, &request.changes).expect("request must continue the session");
     let ends: Vec<Offset> = table.rows().iter().map(|row| row.end).collect();
     let news = ends.into_iter().enumerate().filter_map(|(row, end)| table.tell(row, end, Offset::ZERO));
     let news = news.collect();

@@ -1,5 +1,6 @@
-//! What counting costs: held series, series looked up by label, a page of metrics. Ends with an error if one of the targets is missed that
-//! KIP-1267 and large brokers set.
+//! Benchmarks metric updates through a handle, series lookup by label, and scrapes.
+//!
+//! The program exits with an error if it misses a target derived from KIP-1267 or from the needs of a large broker.
 
 use std::hint::black_box;
 use std::process::ExitCode;
@@ -13,13 +14,13 @@ use sakia_metrics::{Description, LATENCY_MICROS, Registry, Unit};
 use sakia_remote::cost::S3_STANDARD;
 use sakia_remote::limits::TIER_PART_BYTES;
 
-/// Load of KIP-1267's test: 10,000 messages of 1 KiB a second, read by 50 groups.
+/// The number of consumer groups in the KIP-1267 test load. Each reads 10,000 messages of 1 KiB per second.
 const GROUPS: usize = 50;
 const READ_BYTES: usize = GROUPS * 10_000 * 1024;
 
 fn main() -> ExitCode {
     counting();
-    // All are told, whatever becomes of the first.
+    // Run both benchmarks even if the first one misses its target.
     let judged = [who_pays(), page_of_a_large_broker()];
     if judged == [true; 2] { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -42,29 +43,30 @@ fn counting() {
         by_client.with(black_box(&["client-777", "topic-0"])).add(black_box(2_000));
     });
     let mut page = String::new();
-    time("page of 1,001 series", Per::Things(1_001), || {
+    time("scrape of 1,001 series", Per::Things(1_001), || {
         page.clear();
         registry.render(&mut page);
         black_box(page.len());
     });
 }
 
-/// A scrape of 20,000 partitions, each with series of its own.
+/// Times a scrape with per-partition series for 20,000 partitions. Returns `true` if the targets are met.
 fn page_of_a_large_broker() -> bool {
     let registry = of_a_large_broker();
     let mut page = String::new();
-    let written = time("page of a broker with 20,000 partitions, each shown", Per::Step, || {
+    let written = time("scrape with series for 20,000 partitions", Per::Step, || {
         page.clear();
         registry.render(&mut page);
         black_box(page.len());
     });
-    let is_fast = holds("its time", written.median / 1e6, 200.0, "ms");
-    #[expect(clippy::cast_precision_loss, reason = "a size in megabytes")]
+    let is_fast = holds("scrape time", written.median / 1e6, 200.0, "ms");
+    #[expect(clippy::cast_precision_loss, reason = "approximate size in megabytes")]
     let size = page.len() as f64 / 1e6;
-    holds("its size", size, 50.0, "MB") && is_fast
+    holds("scrape size", size, 50.0, "MB") && is_fast
 }
 
-/// Counting for whom the slow store is read: what one GET costs, and all of the test's load.
+/// Times the per-client cost attribution of tiered storage reads, for one GET and for the whole test load. Returns
+/// `true` if the targets are met.
 fn who_pays() -> bool {
     let registry = Registry::new();
     let costs = ClientCosts::new(ClientFamilies::new(&registry), 1_000, S3_STANDARD);
@@ -74,21 +76,21 @@ fn who_pays() -> bool {
         costs.ended(client, "orders", Ok(black_box(4 << 20)), Duration::from_millis(20));
     };
     let mut next = 0;
-    let known = time("GET of the slow store: counted for one of 1,000", Per::Step, || {
+    let known = time("attribute remote GET, one of 1,000 known clients", Per::Step, || {
         next = (next + 1) % clients.len();
         count(&clients[next]);
     });
     let mut next = 0;
-    time("the same for somebody new, another one ends", Per::Step, || {
+    time("attribute remote GET, new client with eviction", Per::Step, || {
         next += 1;
         count(&format!("newcomer-{next}"));
     });
-    #[expect(clippy::cast_precision_loss, reason = "a rate")]
+    #[expect(clippy::cast_precision_loss, reason = "approximate request rate")]
     let gets = READ_BYTES as f64 / TIER_PART_BYTES as f64;
-    let is_quick = holds("a GET for somebody known", known.median / 1e3, 10.0, "µs");
-    let is_cheap = holds("50 groups at 10 MB/s each, of a processor", known.median * gets / 1e7, 0.1, "%");
+    let is_quick = holds("attribution time per GET, known client", known.median / 1e3, 10.0, "µs");
+    let is_cheap = holds("CPU share for 50 groups at 10 MB/s each", known.median * gets / 1e7, 0.1, "%");
     let mut page = String::new();
-    time("page of these 1,000", Per::Step, || {
+    time("scrape of 1,000 clients", Per::Step, || {
         page.clear();
         registry.render(&mut page);
         black_box(page.len());

@@ -1,4 +1,4 @@
-//! A combined object of 100 slices: pack and freeze, head read in place; and what compressing a slice costs.
+//! Benchmarks building a WAL object of 100 slices, parsing its header and manifest in place, and compressing a slice.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use sakia_remote::object::read_head;
 use sakia_remote::pack::{Offered, PackSettings, Packer, ReadyRange};
 
 const SLICES: i32 = 100;
-/// Ranges of one busy partition that become one slice: its batches, as they came.
+/// The number of consecutive batches of one busy partition that are merged into one slice.
 const NEIGHBOURS: i64 = 32;
 
 fn main() {
@@ -26,29 +26,32 @@ fn main() {
         black_box(freeze(&space, &ranges));
     });
     let object = freeze(&space, &ranges);
-    assert_eq!(object.slices().len(), ranges.len(), "every range is a slice");
-    assert!(usize::try_from(object.reference().object_length).expect("u32 fits usize") > bytes, "with a head");
-    time("one attempt's request, 100 parts", Per::Step, || {
+    assert_eq!(object.slices().len(), ranges.len(), "each range must become a slice");
+    assert!(
+        usize::try_from(object.reference().object_length).expect("u32 fits usize") > bytes,
+        "the object must include its header and manifest"
+    );
+    time("build PUT request, 100 parts", Per::Step, || {
         black_box(object.put());
     });
     let neighbours: Vec<ReadyRange> = (0..NEIGHBOURS).map(|number| range(0, number, 16 << 10)).collect();
     time("pack and freeze, 32 ranges of 16 KiB, one partition", Per::Things(neighbours.len()), || {
         black_box(freeze(&space, &neighbours));
     });
-    assert_eq!(freeze(&space, &neighbours).slices().len(), 1, "neighbours are joined");
+    assert_eq!(freeze(&space, &neighbours).slices().len(), 1, "adjacent ranges must be merged");
     let head = object.head().clone();
-    println!("{:<52} {:>12} B", "head of 100 slices", head.len());
-    time("head: checks", Per::Step, || {
-        black_box(read_head(black_box(&head))).expect("it is good");
+    println!("{:<52} {:>12} B", "header and manifest size, 100 slices", head.len());
+    time("validate header and manifest", Per::Step, || {
+        black_box(read_head(black_box(&head))).expect("valid manifest");
     });
-    time("head: checks and every slice, in place", Per::Things(ranges.len()), || {
-        let view = read_head(black_box(&head)).expect("it is good");
+    time("validate manifest and iterate over slices", Per::Things(ranges.len()), || {
+        let view = read_head(black_box(&head)).expect("valid manifest");
         black_box(view.slices().map(|slice| slice.end - slice.start).sum::<u64>());
     });
     compression();
 }
 
-/// A MiB of events in JSON, as producers send them without compression.
+/// Benchmarks compression on about 1 MiB of uncompressed JSON events.
 fn compression() {
     let mut batch = BatchBuilder::new(Compression::None);
     let mut number = 1_u64;
@@ -63,27 +66,30 @@ fn compression() {
     let raw = batch.build().bytes().clone();
     for codec in [Compression::Lz4, Compression::Zstd] {
         let stored = compress(codec, &raw);
-        println!("{:<52} {:>12.2}", format!("{}: times shorter", codec.name()), share(raw.len(), stored.len()));
+        println!("{:<52} {:>12.2}", format!("{}: compression ratio", codec.name()), share(raw.len(), stored.len()));
         time(&format!("{}: compress a slice", codec.name()), Per::Bytes(raw.len()), || {
             black_box(compress(codec, black_box(&raw)));
         });
-        time(&format!("{}: expand it", codec.name()), Per::Bytes(raw.len()), || {
-            black_box(decompress(codec, black_box(&stored), raw.len()).expect("it is good"));
+        time(&format!("{}: decompress a slice", codec.name()), Per::Bytes(raw.len()), || {
+            black_box(decompress(codec, black_box(&stored), raw.len()).expect("valid compressed data"));
         });
     }
 }
 
 fn share(raw: usize, stored: usize) -> f64 {
-    let float = |bytes: usize| f64::from(u32::try_from(bytes).expect("about a MiB"));
+    let float = |bytes: usize| f64::from(u32::try_from(bytes).expect("size fits in a u32"));
     float(raw) / float(stored)
 }
 
 fn freeze(space: &KeySpace, ranges: &[ReadyRange]) -> FrozenObject {
     let mut packer = Packer::new(PackSettings::default());
     for range in ranges {
-        assert!(matches!(packer.offer(range.clone(), Duration::ZERO), Offered::Taken), "the queue has room");
+        assert!(
+            matches!(packer.offer(range.clone(), Duration::ZERO), Offered::Taken),
+            "the packer must accept the range"
+        );
     }
-    let plan = packer.freeze(Duration::from_secs(1), 1).expect("it is due");
+    let plan = packer.freeze(Duration::from_secs(1), 1).expect("an object must be ready");
     let identity = Identity {
         object_id: Uuid::from_bytes([9; 16]),
         bucket: 0,
@@ -95,7 +101,7 @@ fn freeze(space: &KeySpace, ranges: &[ReadyRange]) -> FrozenObject {
     FrozenObject::new(space, identity, plan)
 }
 
-/// One batch of one record.
+/// Returns a range that contains one batch with one record.
 fn range(partition: i32, base: i64, value_bytes: usize) -> ReadyRange {
     let value = vec![7; value_bytes];
     let mut batch = BatchBuilder::new(Compression::None);

@@ -1,36 +1,37 @@
-//! One step timed alone: the stopwatch of all benches.
+//! The timing harness that all microbenchmarks share.
 //!
-//! Each bench is a plain program (`cargo bench -p sakia-benches --bench NAME`), one line per step. The smallest time is
-//! what the step costs; the median beside it says how disturbed the machine was. Compare within one run only.
+//! Each benchmark is an ordinary program (`cargo bench -p sakia-benches --bench NAME`) that prints one line per
+//! operation. The minimum time estimates the cost of the operation, and the gap to the median shows how noisy the
+//! machine was. Compare results only within one run.
 
 use std::time::{Duration, Instant};
 
-/// Samples of one step.
+/// The number of samples taken per operation.
 const SAMPLES: usize = 41;
-/// A sample repeats the step until it takes about this long.
+/// The target duration of a sample. The operation is repeated until a sample takes at least this long.
 const SAMPLE: Duration = Duration::from_millis(2);
 
-/// Nanoseconds of one step.
+/// The measured time of one operation in nanoseconds.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Timed {
-    /// Of the fastest sample.
+    /// The time in the fastest sample.
     pub least: f64,
-    /// Of the sample in the middle.
+    /// The median over all samples.
     pub median: f64,
 }
 
-/// What a step works on, for a second figure beside its time.
+/// The amount of work in one operation, used to print a throughput next to the time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Per {
-    /// Only the time is shown.
+    /// Prints only the time.
     Step,
-    /// So many bytes: GiB/s is shown as well.
+    /// The operation processes this many bytes. GiB/s is printed too.
     Bytes(usize),
-    /// So many things: ns of each is shown as well.
+    /// The operation processes this many items. The time per item is printed too.
     Things(usize),
 }
 
-/// Times a step and prints its line.
+/// Measures `step` and prints one result line.
 pub fn time(name: &str, per: Per, mut step: impl FnMut()) -> Timed {
     let mut repeats: u32 = 1;
     let whole = |step: &mut dyn FnMut(), repeats: u32| {
@@ -47,14 +48,14 @@ pub fn time(name: &str, per: Per, mut step: impl FnMut()) -> Timed {
     timed
 }
 
-/// Figures of samples in ns per step. Panics without a sample.
+/// Computes the minimum and median of samples given in nanoseconds per operation. Panics if `samples` is empty.
 #[must_use]
 pub fn of(mut samples: Vec<f64>) -> Timed {
     samples.sort_unstable_by(f64::total_cmp);
     Timed { least: samples[0], median: samples[samples.len() / 2] }
 }
 
-/// Prints the line of a step that was timed elsewhere.
+/// Prints the result line for an operation that the caller measured itself.
 pub fn print(name: &str, per: Per, timed: Timed) {
     let second = match per {
         Per::Step => String::new(),
@@ -64,17 +65,17 @@ pub fn print(name: &str, per: Per, timed: Timed) {
     println!("{name:<52} {:>12.1} ns   median {:>12.1} ns {second}", timed.least, timed.median);
 }
 
-/// Prints a figure beside the most that it may be; whether that holds.
+/// Prints a measurement next to its upper limit and returns `true` if the target is met.
 #[must_use]
 pub fn holds(name: &str, figure: f64, at_most: f64, unit: &str) -> bool {
     let holds = figure <= at_most;
-    let verdict = if holds { "holds" } else { "missed" };
+    let verdict = if holds { "met" } else { "missed" };
     println!("{name:<52} {figure:>12.5} {unit}   target {at_most} {unit} {verdict}");
     holds
 }
 
 fn as_f64(number: usize) -> f64 {
-    f64::from(u32::try_from(number).expect("benches work on less than 4 GiB"))
+    f64::from(u32::try_from(number).expect("benchmark sizes fit in a u32"))
 }
 
 #[cfg(test)]
@@ -82,14 +83,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn least_and_middle_are_taken() {
+    fn timing_reports_minimum_and_median() {
         assert_eq!(of(vec![3.0, 1.0, 2.0]), Timed { least: 1.0, median: 2.0 });
         let timed = time("a step", Per::Bytes(10), std::thread::yield_now);
         assert!(timed.least > 0.0 && timed.least <= timed.median);
     }
 
     #[test]
-    fn a_target_is_missed_above_it_and_by_what_is_no_number() {
+    fn target_is_missed_when_exceeded_or_nan() {
         assert!(holds("a figure", 2.0, 2.0, "ms") && !holds("a figure", 2.1, 2.0, "ms"));
         assert!(!holds("a figure", f64::NAN, 2.0, "ms"));
     }

@@ -1,28 +1,29 @@
-//! Label values: where bytes chosen by a client become text in a scrape.
+//! Converts client-supplied bytes into label values.
 //!
-//! Pure.
-//! Invariant: a label value is valid UTF-8 and at most [`LABEL_BYTES_MAX`] bytes; the same input always gives the same
-//! value. Escaping happens when the text is written (`text.rs`), never before.
+//! A label value is valid UTF-8 of at most [`LABEL_BYTES_MAX`] bytes, and the conversion is deterministic. Values are
+//! stored unescaped and are escaped only when a scrape is rendered.
 
 use std::borrow::Cow;
 
-/// Value of every label of the series that takes what does not fit the bound of its family.
+/// The value of every label of the overflow series, which collects updates once a family reaches its series limit.
 pub const OTHER: &str = "__other__";
 
-/// Value that stands for an absent or empty name: Prometheus itself cannot tell an empty label from none.
+/// The label value for an absent or empty name. Prometheus treats an empty label as if it were missing.
 pub const NONE: &str = "__none__";
 
-/// Longest label value, in bytes. A longer one is cut at the last whole character below this length; reason: a client
-/// chooses its id, and each byte of it is sent again with each scrape.
+/// The maximum length of a label value in bytes. Longer values are truncated at a character boundary, because clients
+/// choose their own IDs and every scrape repeats them.
 pub const LABEL_BYTES_MAX: usize = 256;
 
-/// Turns a name as it came from the wire into a label value: absent or empty is [`NONE`], bytes that are not UTF-8
-/// become U+FFFD, and what is longer than [`LABEL_BYTES_MAX`] is cut.
+/// Converts a name from a request into a label value.
+///
+/// An absent or empty name becomes [`NONE`], invalid UTF-8 is replaced with U+FFFD, and the result is truncated to
+/// [`LABEL_BYTES_MAX`].
 #[must_use]
 pub fn label_value(name: Option<&[u8]>) -> Cow<'_, str> {
     match name {
         None | Some([]) => Cow::Borrowed(NONE),
-        // Cut first, with room for the widest character, so that a huge id is not converted as a whole.
+        // Truncate first to avoid converting all of a huge ID. The four extra bytes keep the last character intact.
         Some(bytes) => match String::from_utf8_lossy(&bytes[..bytes.len().min(LABEL_BYTES_MAX + 4)]) {
             Cow::Borrowed(text) => Cow::Borrowed(cut(text)),
             Cow::Owned(text) => Cow::Owned(cut(&text).to_owned()),
@@ -30,7 +31,7 @@ pub fn label_value(name: Option<&[u8]>) -> Cow<'_, str> {
     }
 }
 
-/// The longest beginning of `text` that is a whole number of characters and fits the bound.
+/// Returns the longest prefix of `text` that ends at a character boundary and fits in [`LABEL_BYTES_MAX`].
 pub(crate) fn cut(text: &str) -> &str {
     if text.len() <= LABEL_BYTES_MAX {
         return text;
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn absent_and_empty_names_share_one_value() {
+    fn absent_and_empty_names_map_to_none() {
         assert_eq!(label_value(None), NONE);
         assert_eq!(label_value(Some(b"")), NONE);
     }
@@ -55,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn long_names_are_cut_at_a_whole_character() {
+    fn long_name_is_truncated_at_character_boundary() {
         let long = "\u{1f600}".repeat(10_000);
         let cut = label_value(Some(long.as_bytes()));
         assert_eq!(cut.len(), 256);
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_valid_name_is_never_damaged_by_the_early_cut() {
+    fn early_truncation_does_not_corrupt_valid_utf8() {
         let text = format!("{}\u{1f600}", "x".repeat(LABEL_BYTES_MAX - 1));
         assert_eq!(label_value(Some(text.as_bytes())), "x".repeat(LABEL_BYTES_MAX - 1));
     }

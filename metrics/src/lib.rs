@@ -1,15 +1,16 @@
-//! What the broker counts, and how it is shown to Prometheus.
+//! A metrics registry with Prometheus and OpenMetrics text exposition.
 //!
-//! A [`Registry`] holds families; a family (name, help, kind, label names) holds series, one per combination of label
-//! values. A series is reached through a handle ([`Counter`], [`Gauge`], [`Histogram`]) that is kept by whoever counts.
-//! Reading order: `label.rs`, `series.rs`, `recent.rs`, `registry.rs`, `summary.rs`, `text.rs`.
+//! A [`Registry`] contains metric families. A family has a name, a help text, a type and label names, and contains one
+//! series per combination of label values. Instrumented code looks up a handle to a series ([`Counter`], [`Gauge`] or
+//! [`Histogram`]) and keeps it. A [`Scrape`] renders all families incrementally.
 //!
-//! Invariant: recording never fails and takes no lock, but in a [precise](Description::precise) series its own, which a scrape holds to copy it;
-//! a scrape reads and changes nothing.
-//! Invariant: a family has at most its bound of series plus one; what comes beyond it is counted in the series whose
-//! label values are all [`OTHER`], so that sums over a family stay exact.
-//! Cost: recording is one atomic addition (a histogram: two). Only finding a handle takes the family's lock; a scrape holds that while it
-//! reads numbers, never while it writes text.
+//! - Recording never fails and costs one atomic addition, or two for a histogram. It takes no lock, except that a
+//!   [precise](Description::precise) histogram has its own lock, which a scrape holds while copying it.
+//! - Looking up a handle takes the lock of the family. A scrape holds that lock while it reads values, but never while
+//!   it formats text.
+//! - A scrape does not modify or reset any series.
+//! - Each family has a series limit. Updates for further label values go to one overflow series whose labels are all
+//!   [`OTHER`], so sums over the family remain exact.
 
 mod label;
 mod recent;

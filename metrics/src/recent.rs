@@ -1,19 +1,20 @@
-//! Observations of the last minutes, each to two significant digits (HdrHistogram), for series whose quantiles people are judged by.
+//! A sliding window of recent observations for series that need precise quantiles, based on HdrHistogram.
 //!
-//! Path: [`Histogram::record`](crate::Histogram::record) of any shard → the newer of two samples → both merged → `summary`.
-//! As in Kafka's own metrics the older sample is given up when the newer one is complete: quantiles look back over one to two of them.
+//! [`Histogram::record`](crate::Histogram::record) adds to the current of two samples, and a summary merges both. As in
+//! Kafka's metrics, the previous sample is discarded when the current one is complete, so quantiles cover between one
+//! and two sample periods.
 //!
-//! Cost: a sample grows with its largest value, to 10 KiB for a minute in microseconds.
+//! The size of a sample grows with its largest value. It is 10 KiB for values of up to one minute in microseconds.
 
 use hdrhistogram::Histogram;
 
-/// Turns that a sample takes new observations for.
+/// The number of ticks for which a sample accepts new observations.
 pub(crate) const SAMPLE_TURNS: usize = 5;
 
-/// A quantile is at most 1 % above the observation that it stands for.
+/// The number of significant digits. With two, a reported quantile is at most 1% above the true value.
 const DIGITS: u8 = 2;
 
-/// Two samples of one series.
+/// The current and the previous sample of one series.
 #[derive(Clone, Debug)]
 pub(crate) struct Recent {
     newer: Histogram<u32>,
@@ -22,7 +23,7 @@ pub(crate) struct Recent {
 }
 
 fn sample() -> Histogram<u32> {
-    Histogram::new(DIGITS).expect("up to five digits are possible")
+    Histogram::new(DIGITS).expect("HdrHistogram supports up to five significant digits")
 }
 
 impl Recent {
@@ -31,7 +32,7 @@ impl Recent {
     }
 
     pub(crate) fn record(&mut self, value: u64) {
-        self.newer.record(value).expect("a sample grows as needed");
+        self.newer.record(value).expect("the histogram resizes automatically");
     }
 
     pub(crate) fn turn(&mut self) {
@@ -41,13 +42,13 @@ impl Recent {
         }
     }
 
-    /// Adds everything that `other` holds.
+    /// Adds all observations of `other` to this window.
     pub(crate) fn absorb(&mut self, other: &Self) {
-        self.newer.add(&other.newer).expect("a sample grows as needed");
-        self.older.add(&other.older).expect("a sample grows as needed");
+        self.newer.add(&other.newer).expect("the histogram resizes automatically");
+        self.older.add(&other.older).expect("the histogram resizes automatically");
     }
 
-    /// The values at or below which these shares lie; `None` without any observation.
+    /// Returns the value at each of the given quantiles, or `None` if the window is empty.
     pub(crate) fn quantiles<const N: usize>(self, shares: [f64; N]) -> Option<[u64; N]> {
         let both = self.newer + self.older;
         (!both.is_empty()).then(|| shares.map(|share| both.value_at_quantile(share)))
@@ -59,19 +60,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_within_a_percent_from_microseconds_to_a_minute() {
+    fn quantiles_are_accurate_to_one_percent() {
         for step in [1, 37, 1_001, 60_000] {
             let mut recent = Recent::new();
             (1..=1000).for_each(|number| recent.record(number * step));
             let told = recent.quantiles([0.5, 0.95, 0.99]).unwrap();
             for (told, exact) in told.into_iter().zip([500 * step, 950 * step, 990 * step]) {
-                assert!((exact..=exact + exact / 100).contains(&told), "{told} for {exact}");
+                assert!((exact..=exact + exact / 100).contains(&told), "got {told}, expected {exact}");
             }
         }
     }
 
     #[test]
-    fn an_observation_counts_until_the_sample_after_its_own_is_complete() {
+    fn observation_expires_after_two_samples() {
         let mut recent = Recent::new();
         recent.record(200);
         (1..2 * SAMPLE_TURNS).for_each(|_| recent.turn());

@@ -1,10 +1,10 @@
-//! The registry: families by name, series by label values.
+//! The registry, which stores metric families by name and their series by label values.
 //!
-//! Registration and the search for a handle lock; whoever counts often keeps the handle. Two registrations under one
-//! name get the same family if they describe it alike and stop the process otherwise: that is our own mistake.
+//! Registration and handle lookup take a lock, so hot paths should keep their handles. Registering a name again returns
+//! the existing family if the descriptions are equal. Otherwise it panics, because that is a programming error.
 //!
-//! Invariant: names and label names are valid for Prometheus; names of counters end in `_total` (OpenMetrics demands
-//! it); families and series have one order in every scrape: that of their names and values.
+//! Metric and label names are valid Prometheus names, and counter names end in `_total` as OpenMetrics requires. Every
+//! scrape lists families by name and series by label values.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -16,22 +16,22 @@ use crate::series::{Counter, Gauge, Histogram, Unit};
 use crate::summary::Summaries;
 use crate::text::{Format, Page};
 
-/// Series per family unless its description says otherwise. At the bound: counted in the series [`OTHER`].
+/// The default limit on the number of series per family. Beyond it, updates go to the [`OTHER`] series.
 pub const SERIES_MAX: usize = 10_000;
 
-/// How one value is made of gauges that several threads set, each its own.
+/// Specifies how per-thread gauges are combined into one exported value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Whole {
-    /// They are added up.
+    /// Exports the sum of the gauges.
     Sum,
-    /// Their average.
+    /// Exports the mean of the gauges.
     Mean,
-    /// The largest of them.
+    /// Exports the maximum of the gauges.
     Max,
 }
 
 impl Whole {
-    /// `None`: nobody has set one yet.
+    /// Aggregates `values`, or returns `None` if there are none.
     pub(crate) fn of(self, values: &[i128]) -> Option<i128> {
         let sum: i128 = values.iter().sum();
         match self {
@@ -42,7 +42,7 @@ impl Whole {
     }
 }
 
-/// What a family is: said once, where it is registered.
+/// The name, help text, labels and options with which a metric family is registered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Description {
     pub(crate) name: &'static str,
@@ -56,7 +56,7 @@ pub struct Description {
 }
 
 impl Description {
-    /// A family without labels, shown as recorded.
+    /// Describes a family that has no labels and is exported without unit conversion.
     #[must_use]
     pub const fn new(name: &'static str, help: &'static str) -> Self {
         Self {
@@ -71,43 +71,46 @@ impl Description {
         }
     }
 
-    /// With these label names, in this order.
+    /// Sets the label names. Label values must later be passed in the same order.
     #[must_use]
     pub const fn labels(mut self, labels: &'static [&'static str]) -> Self {
         self.labels = labels;
         self
     }
 
-    /// Recorded in a part of the unit that is shown.
+    /// Sets the scale of recorded values relative to the exported unit.
     #[must_use]
     pub const fn unit(mut self, unit: Unit) -> Self {
         self.unit = unit;
         self
     }
 
-    /// Of gauges: shown as one value without labels, whatever series there are.
+    /// Exports all series of a gauge family as one aggregated value without labels.
     #[must_use]
     pub const fn whole(mut self, whole: Whole) -> Self {
         self.whole = Some(whole);
         self
     }
 
-    /// Of histograms: their quantiles are right to 1 % up to the highest bound, whatever the buckets. For series that are recorded in a few
-    /// thousand times a second at most: all shards take one lock for it.
+    /// Makes the quantiles of a histogram family accurate to 1% up to its highest bound, independent of the bucket
+    /// layout.
+    ///
+    /// All shards share one lock per series, so use this only for series with at most a few thousand observations per
+    /// second.
     #[must_use]
     pub const fn precise(mut self) -> Self {
         self.is_precise = true;
         self
     }
 
-    /// With at most this many series beside [`OTHER`].
+    /// Sets the maximum number of series, not counting the [`OTHER`] series.
     #[must_use]
     pub const fn series_max(mut self, series_max: usize) -> Self {
         self.series_max = series_max;
         self
     }
 
-    /// The same in Apache Kafka: the name of its JMX object.
+    /// Sets the JMX object name of the equivalent Apache Kafka metric.
     #[must_use]
     pub const fn kafka(mut self, object: &'static str) -> Self {
         self.kafka = Some(object);
@@ -115,10 +118,10 @@ impl Description {
     }
 
     fn check(&self) {
-        assert!(is_name(self.name), "{:?} is no name of a metric", self.name);
+        assert!(is_name(self.name), "invalid metric name {:?}", self.name);
         for label in self.labels {
             let is_taken = ["le", "quantile"].contains(label);
-            assert!(is_name(label) && !label.contains(':') && !is_taken, "{label:?} is no name of a label");
+            assert!(is_name(label) && !label.contains(':') && !is_taken, "invalid label name {label:?}");
         }
     }
 }
@@ -128,17 +131,18 @@ fn is_name(text: &str) -> bool {
     text.chars().all(word) && text.starts_with(|c: char| !c.is_ascii_digit())
 }
 
-/// Label values of a series, shared with the pages that are being written.
+/// The label values of a series, shared with scrapes in progress.
 pub(crate) type Values = Arc<[Box<str>]>;
 
-/// Series in order, with what was read of each, and behind which one to go on; `None` behind the last.
+/// A sorted run of series with the value read from each, and the key after which to resume (`None` at the end of the
+/// family).
 pub(crate) type Portion<R> = (Vec<(Values, R)>, Option<Values>);
 
 fn key(values: &[&str]) -> Values {
     values.iter().map(|value| cut(value).into()).collect()
 }
 
-/// Series of one family, by label values.
+/// The series of one metric family, keyed by label values.
 pub(crate) struct Family<S> {
     pub(crate) description: Description,
     pub(crate) bounds: &'static [u64],
@@ -150,9 +154,15 @@ impl<S: Clone> Family<S> {
         Arc::new(Self { description, bounds, series: Mutex::new(BTreeMap::new()) })
     }
 
-    /// The series with these values, made if there is room, else the one that takes the rest.
+    /// Returns the series for `values`, creating it if necessary. At the series limit, returns the overflow series
+    /// instead of creating one.
     fn find(&self, values: &[&str], new: impl FnOnce() -> S) -> S {
-        assert_eq!(values.len(), self.description.labels.len(), "{}: one value per label", self.description.name);
+        assert_eq!(
+            values.len(),
+            self.description.labels.len(),
+            "{}: expected one value per label",
+            self.description.name
+        );
         let mut key = key(values);
         let mut series = self.lock();
         if let Some(found) = series.get(&key) {
@@ -173,8 +183,9 @@ impl<S: Clone> Family<S> {
         self.series.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the next series behind `after`, at most `len`. Only this is done under the lock. What is read is no handle: a series that
-    /// somebody holds cannot be folded.
+    /// Applies `read` to at most `len` series after the key `after`, holding the lock only for that time.
+    ///
+    /// `read` must not return a handle, because an outstanding handle prevents the series from being retired.
     pub(crate) fn portion<R>(&self, after: Option<&Values>, len: usize, read: impl Fn(&S) -> R) -> Portion<R> {
         let series = self.lock();
         let rest = series.range::<Values, _>((after.map_or(Unbounded, Excluded), Unbounded));
@@ -184,8 +195,10 @@ impl<S: Clone> Family<S> {
         (portion, last)
     }
 
-    /// Takes the series with these values out and has `absorb` give it to the series that takes the rest. `false`: someone else
-    /// still holds a handle (more `holders` than the registry and the caller), and nothing changed.
+    /// Removes the series for `values` and calls `merge` to add its data to the overflow series.
+    ///
+    /// Returns `false` and changes nothing if the series is not the caller's, is the overflow series, or has handles
+    /// other than those of the registry and the caller.
     fn fold(
         &self,
         values: &[&str],
@@ -214,33 +227,36 @@ macro_rules! family {
 }
 
 family!(
-    /// Counters of one name.
+    /// A family of counters that share a name and differ in their label values.
     Counters,
     Counter
 );
 family!(
-    /// Gauges of one name.
+    /// A family of gauges that share a name and differ in their label values.
     Gauges,
     Gauge
 );
 family!(
-    /// Histograms of one name, all with the same bounds.
+    /// A family of histograms that share a name and bucket bounds and differ in their label values.
     Histograms,
     Histogram
 );
 
 impl Counters {
-    /// The counter with these label values (one per label, in the order of the description).
+    /// Returns the counter for `values`, which must contain one value per label in declaration order.
     #[must_use]
     pub fn with(&self, values: &[&str]) -> Counter {
         self.0.find(values, Counter::new)
     }
 
-    /// Ends the series with these values at once and adds its total to the series [`OTHER`], so that the sum over the family
-    /// does not change. Gives the handle back, with nothing changed, while another handle of the series exists: what that one
-    /// counted later would be lost.
+    /// Removes the series for `values` and adds its total to the [`OTHER`] series, so that the sum over the family does
+    /// not change.
+    ///
+    /// # Errors
+    /// Returns `counter` and changes nothing if another handle to the series exists, because later updates through that
+    /// handle would be lost.
     pub fn fold(&self, values: &[&str], counter: Counter) -> Result<(), Counter> {
-        // Counted under the lock: nobody can take a new handle between the count and the end of the series.
+        // Handles are counted under the family lock, so none can be created between the check and the removal.
         let holders = || Arc::strong_count(&counter.0);
         let is_this = |held: &Counter| Arc::ptr_eq(&held.0, &counter.0);
         let done = self.0.fold(values, is_this, holders, Counter::new, |other| other.add(counter.value()));
@@ -249,21 +265,22 @@ impl Counters {
 }
 
 impl Gauges {
-    /// The gauge with these label values.
+    /// Returns the gauge for `values`, which must contain one value per label in declaration order.
     #[must_use]
     pub fn with(&self, values: &[&str]) -> Gauge {
         self.0.find(values, Gauge::new)
     }
 
-    /// Ends the series with these values: it is gone from the next scrape (a deleted partition has no lag). A gauge
-    /// has no total, so nothing is folded; a handle that someone still holds is shown nowhere.
+    /// Removes the series for `values` from future scrapes, for example when a partition is deleted.
+    ///
+    /// A gauge has no total to preserve, so its value is discarded. Remaining handles still work but are not exported.
     pub fn remove(&self, values: &[&str]) {
         self.0.lock().remove(&key(values));
     }
 }
 
 impl Histograms {
-    /// The histogram with these label values.
+    /// Returns the histogram for `values`, which must contain one value per label in declaration order.
     #[must_use]
     pub fn with(&self, values: &[&str]) -> Histogram {
         self.0.find(values, || self.empty())
@@ -273,7 +290,10 @@ impl Histograms {
         Histogram::new(self.0.bounds, self.0.description.is_precise.then(Recent::new))
     }
 
-    /// Ends a series as [`Counters::fold`] does.
+    /// Removes the series for `values` and merges it into the [`OTHER`] series, like [`Counters::retire`].
+    ///
+    /// # Errors
+    /// Returns `histogram` and changes nothing if another handle to the series exists.
     pub fn fold(&self, values: &[&str], histogram: Histogram) -> Result<(), Histogram> {
         let holders = || Arc::strong_count(&histogram.0);
         let is_this = |held: &Histogram| Arc::ptr_eq(&held.0, &histogram.0);
@@ -291,11 +311,11 @@ pub(crate) enum AnyFamily {
 }
 
 impl AnyFamily {
-    /// Its kind, as a scrape calls it, and what it is.
+    /// Returns the metric type for the `# TYPE` line, and the description of the family.
     pub(crate) fn head(&self) -> (&'static str, &Description) {
         match self {
             Self::Counters(family) => ("counter", &family.0.description),
-            // Some names of Kafka's end so; for a gauge Prometheus' lint takes that for a mistake.
+            // Some of Kafka's gauge names end in `_count`, which the Prometheus linter rejects for the gauge type.
             Self::Gauges(family) if family.0.description.name.ends_with("_count") => ("untyped", &family.0.description),
             Self::Gauges(family) => ("gauge", &family.0.description),
             Self::Histograms(family) => ("histogram", &family.0.description),
@@ -304,91 +324,94 @@ impl AnyFamily {
     }
 }
 
-/// A family as a page of documentation lists it.
+/// The metadata of a registered family, used to generate the metrics reference.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Described {
-    /// Its name in a scrape.
+    /// The exported metric name.
     pub name: &'static str,
-    /// `counter`, `gauge`, `histogram`, `summary` or `untyped`.
+    /// The metric type: `counter`, `gauge`, `histogram`, `summary` or `untyped`.
     pub kind: &'static str,
-    /// Names of its labels.
+    /// The names of the exported labels.
     pub labels: &'static [&'static str],
-    /// What it says.
+    /// The text of the `# HELP` line.
     pub help: &'static str,
-    /// The JMX object of Apache Kafka that says the same.
+    /// The JMX object name of the equivalent Apache Kafka metric, if there is one.
     pub kafka: Option<&'static str>,
 }
 
-/// All families of a process. Clones share them.
+/// The set of all metric families in a process. Clones refer to the same registry.
 #[derive(Clone, Default)]
 pub struct Registry(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     families: Mutex<BTreeMap<&'static str, AnyFamily>>,
-    /// Asked before each scrape to show what is known elsewhere.
+    /// Callbacks that update metrics from external state before each scrape.
     sources: Mutex<Vec<Box<dyn Fn() + Send + Sync>>>,
 }
 
 impl Registry {
-    /// A registry without families.
+    /// Creates an empty registry.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Registers counters. Their name ends in `_total`.
+    /// Registers a counter family. Panics unless its name ends in `_total`.
     pub fn counters(&self, description: Description) -> Counters {
-        assert!(description.name.ends_with("_total"), "{}: names of counters end in _total", description.name);
+        assert!(description.name.ends_with("_total"), "{}: counter names must end in _total", description.name);
         match self.register(&description, || AnyFamily::Counters(Counters(Family::new(description, &[])))) {
             AnyFamily::Counters(family) if family.0.description == description => family,
-            _ => panic!("{} is registered twice and differently", description.name),
+            _ => panic!("{} is already registered with a different definition", description.name),
         }
     }
 
-    /// Registers gauges.
+    /// Registers a gauge family, or returns the existing one with the same description.
     pub fn gauges(&self, description: Description) -> Gauges {
         match self.register(&description, || AnyFamily::Gauges(Gauges(Family::new(description, &[])))) {
             AnyFamily::Gauges(family) if family.0.description == description => family,
-            _ => panic!("{} is registered twice and differently", description.name),
+            _ => panic!("{} is already registered with a different definition", description.name),
         }
     }
 
-    /// Registers histograms with these upper bounds of buckets (growing, in the recorded unit).
+    /// Registers a histogram family. `bounds` are the upper bounds of the buckets in the recorded unit, in ascending
+    /// order.
     pub fn histograms(&self, description: Description, bounds: &'static [u64]) -> Histograms {
-        assert!(bounds.is_sorted_by(|a, b| a < b), "{}: bounds of buckets grow", description.name);
+        assert!(bounds.is_sorted_by(|a, b| a < b), "{}: bucket bounds must be strictly ascending", description.name);
         match self.register(&description, || AnyFamily::Histograms(Histograms(Family::new(description, bounds)))) {
             AnyFamily::Histograms(family) if family.0.description == description && family.0.bounds == bounds => family,
-            _ => panic!("{} is registered twice and differently", description.name),
+            _ => panic!("{} is already registered with a different definition", description.name),
         }
     }
 
-    /// Calls `show` before each scrape: for values that are known elsewhere and cheap to read.
+    /// Registers a callback that runs before each scrape. Use it for values that are tracked elsewhere and are cheap to
+    /// read.
     pub fn before_scrape(&self, show: impl Fn() + Send + Sync + 'static) {
         self.0.sources.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(show));
     }
 
-    /// Registers quantiles of the last minutes of these histograms, as they are when [`Registry::turn`] is called every 30 seconds.
+    /// Registers a summary that exports sliding-window quantiles of the histograms in `of`. [`Registry::tick`] must be
+    /// called every 30 seconds to advance the window.
     pub fn summaries(&self, description: Description, of: &Histograms) {
         let description = description.labels(of.0.description.labels);
         match self.register(&description, || AnyFamily::Summaries(Arc::new(Summaries::new(description, of)))) {
             AnyFamily::Summaries(family) if family.description == description => {}
-            _ => panic!("{} is registered twice and differently", description.name),
+            _ => panic!("{} is already registered with a different definition", description.name),
         }
     }
 
-    /// Registers histograms that are shown by such quantiles alone.
+    /// Registers a histogram family that is exported only as a summary, without buckets.
     pub fn quantiles(&self, description: Description, bounds: &'static [u64]) -> Histograms {
         let of = Histograms(Family::new(description, bounds));
         match self.register(&description, || AnyFamily::Summaries(Arc::new(Summaries::new(description, &of)))) {
             AnyFamily::Summaries(family) if family.description == description && family.of.0.bounds == bounds => {
                 family.of.clone()
             }
-            _ => panic!("{} is registered twice and differently", description.name),
+            _ => panic!("{} is already registered with a different definition", description.name),
         }
     }
 
-    /// Notes where histograms stand, for the quantiles of the last minutes.
+    /// Advances the sliding window of every summary.
     pub fn turn(&self) {
         for family in self.families() {
             if let AnyFamily::Summaries(summaries) = family {
@@ -397,7 +420,7 @@ impl Registry {
         }
     }
 
-    /// All families, by name.
+    /// Returns the metadata of all families, sorted by name.
     #[must_use]
     pub fn describe(&self) -> Vec<Described> {
         let described = |family: &AnyFamily| {
@@ -408,25 +431,25 @@ impl Registry {
         self.families().iter().map(described).collect()
     }
 
-    /// Appends all series in Prometheus' text format 0.0.4 (`text/plain; version=0.0.4; charset=utf-8`).
+    /// Appends all series to `out` in the Prometheus text format 0.0.4 (`text/plain; version=0.0.4; charset=utf-8`).
     pub fn render(&self, out: &mut String) {
         self.render_as(Format::Prometheus, out);
     }
 
-    /// Appends all series in the given format.
+    /// Appends all series to `out` in the given format.
     pub fn render_as(&self, format: Format, out: &mut String) {
         let mut page = self.page(format);
         while page.write(out) {}
     }
 
-    /// All series, to be written in portions by whoever has something else to do in between.
+    /// Starts a scrape that is rendered in chunks, so that the caller can yield to other work between them.
     #[must_use]
     pub fn page(&self, format: Format) -> Page {
         self.0.sources.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|show| show());
         Page::new(self.families(), format)
     }
 
-    /// Clones (reference counts), so that a slow scrape does not hold up a registration.
+    /// Returns reference-counted clones of the families, so that a slow scrape does not block registration.
     fn families(&self) -> Vec<AnyFamily> {
         self.0.families.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
@@ -445,7 +468,7 @@ mod tests {
     const FETCHES: Description = Description::new("fetches_total", "Fetches.").labels(&["client_id"]).series_max(2);
 
     #[test]
-    fn one_name_is_one_family_and_one_set_of_values_one_series() {
+    fn same_name_and_labels_return_same_series() {
         let registry = Registry::new();
         registry.counters(FETCHES).with(&["a"]).increment();
         registry.clone().counters(FETCHES).with(&["a"]).add(2);
@@ -453,15 +476,15 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "registered twice and differently")]
-    fn one_name_with_two_meanings_stops_the_process() {
+    #[should_panic(expected = "already registered with a different definition")]
+    fn conflicting_registration_panics() {
         let registry = Registry::new();
         registry.gauges(Description::new("fetches_total", "Fetches."));
         registry.counters(FETCHES);
     }
 
     #[test]
-    fn beyond_the_bound_everything_counts_as_other() {
+    fn series_beyond_limit_go_to_overflow_series() {
         let family = Registry::new().counters(FETCHES);
         for client in ["a", "b", "c", "d", "a"] {
             family.with(&[client]).increment();
@@ -472,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn portions_are_the_whole_family_in_order_whatever_begins_and_ends_meanwhile() {
+    fn chunks_cover_family_in_order_despite_concurrent_changes() {
         let family = Registry::new().gauges(Description::new("lag", "Lag.").labels(&["partition"]));
         let name = |number: i64| format!("{number:02}");
         (0..20).rev().for_each(|number| family.with(&[&name(number)]).set(number));
@@ -481,7 +504,7 @@ mod tests {
             let (portion, next) = family.0.portion(last.as_ref(), 5, Gauge::value);
             read.extend(portion.into_iter().map(|(values, value)| (values[0].to_string(), value)));
             let Some(next) = next else { break };
-            // Its end does not lose the place.
+            // Removing the series at the resume key must not affect the iteration.
             family.remove(&[&next[0]]);
             family.with(&["00a"]).set(7);
             last = Some(next);
@@ -490,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn folding_keeps_the_sum_and_makes_room() {
+    fn retiring_series_preserves_sum_and_frees_slot() {
         let family = Registry::new().counters(FETCHES);
         family.with(&["b"]).add(5);
         let a = family.with(&["a"]);
@@ -503,11 +526,11 @@ mod tests {
         family.with(&["c"]).increment();
         assert_eq!(family.with(&["c"]).value(), 1);
         let other = family.with(&[OTHER]);
-        assert!(family.fold(&[OTHER], other).is_err(), "the rest cannot be folded into itself");
+        assert!(family.fold(&[OTHER], other).is_err(), "the overflow series cannot be retired");
     }
 
     #[test]
-    fn folded_histograms_keep_their_counts() {
+    fn retired_histogram_keeps_its_counts() {
         let family = Registry::new().histograms(Description::new("wait", "Wait.").labels(&["client_id"]), &[1, 2]);
         let a = family.with(&["a"]);
         a.record(2);

@@ -1,8 +1,7 @@
-//! One series: the cell that is counted in, and the handle that counts.
+//! Counters, gauges and histograms: the atomic state of one series and the handles that update it.
 //!
-//! Invariant: a counter never falls; a histogram is never reset, neither by a scrape nor by anything else.
-//! Invariant: each cell begins a cache line of its own, so that two shards that count different things do not wait for
-//! each other.
+//! A counter never decreases and a histogram is never reset. The state of each series is aligned to a cache line, so
+//! that shards that update different series do not suffer from false sharing.
 
 use std::fmt::{self, Write};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -13,22 +12,23 @@ use aligned::{A64, Aligned};
 
 use crate::recent::Recent;
 
-/// What one recorded unit is worth in the scrape. Everything is recorded in whole numbers; Prometheus wants base units.
+/// The scale of recorded values relative to the exported unit. Values are recorded as integers, while Prometheus
+/// expects base units such as seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Unit {
-    /// Recorded as shown: requests, bytes, offsets.
+    /// Values are exported as recorded, for example requests, bytes or offsets.
     #[default]
     One,
-    /// A thousandth: milliseconds recorded, seconds shown.
+    /// Values are divided by 10^3, for example to export milliseconds as seconds.
     Thousandth,
-    /// A millionth: microseconds recorded, seconds shown.
+    /// Values are divided by 10^6, for example to export microseconds as seconds.
     Millionth,
-    /// A thousand-millionth: nanoseconds recorded, seconds shown; also nano-dollars.
+    /// Values are divided by 10^9, for example to export nanoseconds as seconds or nanodollars as dollars.
     Billionth,
 }
 
 impl Unit {
-    /// Writes `value` in the shown unit, exactly.
+    /// Writes `value` in the exported unit as an exact decimal number.
     pub(crate) fn write(self, out: &mut String, value: i128) -> fmt::Result {
         let digits = match self {
             Self::One => return write!(out, "{value}"),
@@ -50,19 +50,20 @@ impl Unit {
     }
 }
 
-/// Upper bounds of buckets for latencies in microseconds: 50 µs to 60 s.
+/// Histogram bucket bounds for latencies in microseconds, from 50 µs to 60 s.
 pub const LATENCY_MICROS: &[u64] = &[
     50, 100, 250, 500, 1_000, 2_000, 3_000, 5_000, 7_500, 10_000, 15_000, 20_000, 30_000, 50_000, 100_000, 250_000,
     500_000, 1_000_000, 2_500_000, 5_000_000, 10_000_000, 30_000_000, 60_000_000,
 ];
 
-/// The same for requests to an object store, where a millisecond more or less is told apart: 500 µs to 60 s.
+/// Histogram bucket bounds for object store latencies in microseconds, from 500 µs to 60 s, with 1 ms resolution up to
+/// 10 ms.
 pub const STORE_MICROS: &[u64] = &[
     500, 1_000, 2_000, 3_000, 4_000, 5_000, 6_000, 7_000, 8_000, 9_000, 10_000, 12_000, 15_000, 20_000, 30_000, 50_000,
     100_000, 250_000, 500_000, 1_000_000, 2_500_000, 10_000_000, 60_000_000,
 ];
 
-/// A number that only grows. Clones count in the same series.
+/// A monotonically increasing counter. Clones update the same series.
 #[derive(Clone, Debug)]
 pub struct Counter(pub(crate) Arc<Aligned<A64, AtomicU64>>);
 
@@ -71,24 +72,24 @@ impl Counter {
         Self(Arc::new(Aligned(AtomicU64::new(0))))
     }
 
-    /// Counts one.
+    /// Adds 1 to the counter.
     pub fn increment(&self) {
         self.add(1);
     }
 
-    /// Counts `amount`.
+    /// Adds `amount` to the counter.
     pub fn add(&self, amount: u64) {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
-    /// What was counted so far.
+    /// Returns the current total.
     #[must_use]
     pub fn value(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// A number that rises and falls. Clones show the same series.
+/// A value that can increase and decrease. Clones update the same series.
 #[derive(Clone, Debug)]
 pub struct Gauge(pub(crate) Arc<Aligned<A64, AtomicI64>>);
 
@@ -97,29 +98,29 @@ impl Gauge {
         Self(Arc::new(Aligned(AtomicI64::new(0))))
     }
 
-    /// Shows `value` from now on.
+    /// Sets the gauge to `value`.
     pub fn set(&self, value: i64) {
         self.0.store(value, Ordering::Relaxed);
     }
 
-    /// Raises by `amount`; a negative amount lowers.
+    /// Adds `amount`, which may be negative, to the gauge.
     pub fn add(&self, amount: i64) {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
-    /// What it shows.
+    /// Returns the current value.
     #[must_use]
     pub fn value(&self) -> i64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Equal parts of a bucket that are counted apart: quantiles need more than a scrape shows. At a usual bucket's width a part is a few
-/// percent of its values.
+/// The number of equal-width sub-buckets per bucket. Quantile estimates need a finer resolution than the exported
+/// buckets. A typical sub-bucket spans a few percent of its values.
 pub(crate) const PARTS: usize = 8;
 const PARTS_U64: u64 = 8;
 
-/// Counts in buckets of fixed bounds, with their sum. Clones record in the same series.
+/// A histogram with fixed bucket bounds and a running sum. Clones update the same series.
 #[derive(Clone, Debug)]
 pub struct Histogram(pub(crate) Arc<Cell>);
 
@@ -127,33 +128,33 @@ pub(crate) type Cell = Aligned<A64, Buckets>;
 
 #[derive(Debug)]
 pub(crate) struct Buckets {
-    /// Upper bounds (inclusive, as Prometheus' `le`), growing.
+    /// The inclusive upper bounds of the buckets (Prometheus `le`), in ascending order.
     bounds: &'static [u64],
-    /// [`PARTS`] of each bucket, then what lies above the highest bound.
+    /// [`SUB_BUCKETS`] counts per bucket, followed by the count of values above the highest bound.
     counts: Box<[AtomicU64]>,
     sum: AtomicU64,
-    /// Of a precise series.
+    /// The sliding window of recent observations. Only precise series have one.
     recent: Option<Box<Mutex<Recent>>>,
 }
 
-/// What a histogram held at one moment.
+/// A point-in-time copy of a histogram.
 pub(crate) struct Snapshot {
-    /// Observations at or below the end of each part of each bucket, then all of them.
+    /// The cumulative count at the upper bound of each sub-bucket, followed by the total count.
     pub(crate) cumulative: Vec<u64>,
     pub(crate) sum: u64,
 }
 
 impl Snapshot {
-    /// Observations at or below each bound, then all of them.
+    /// Iterates over the cumulative count at each bucket bound, followed by the total count.
     pub(crate) fn buckets(&self) -> impl Iterator<Item = u64> {
         self.cumulative.iter().skip(PARTS - 1).step_by(PARTS).chain(self.cumulative.last()).copied()
     }
 }
 
-/// Where a part of a bucket ends; the last observation in it may have this value.
+/// Returns the inclusive upper bound of a sub-bucket.
 pub(crate) fn end_of(bounds: &[u64], part: usize) -> u64 {
     let from = lower_bound(bounds, part / PARTS);
-    let parts = u64::try_from(part % PARTS + 1).expect("a few");
+    let parts = u64::try_from(part % PARTS + 1).expect("sub-bucket index is small");
     from + (bounds[part / PARTS] - from) * parts / PARTS_U64
 }
 
@@ -175,7 +176,7 @@ impl Histogram {
         let part = bounds.get(bucket).map_or(0, |bound| {
             let from = lower_bound(bounds, bucket);
             let part = ((value - from) * PARTS_U64).div_ceil(bound - from).saturating_sub(1);
-            usize::try_from(part).expect("a few")
+            usize::try_from(part).expect("sub-bucket index is small")
         });
         self.0.counts[bucket * PARTS + part].fetch_add(1, Ordering::Relaxed);
         self.0.sum.fetch_add(value, Ordering::Relaxed);
@@ -184,18 +185,18 @@ impl Histogram {
         }
     }
 
-    /// Records how long something took, in a histogram of microseconds.
+    /// Records a duration in microseconds.
     pub fn record_time(&self, took: Duration) {
         self.record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
 
-    /// Number of observations so far.
+    /// Returns the total number of observations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
-    /// Sum of the observations so far.
+    /// Returns the sum of all observations.
     #[must_use]
     pub fn sum(&self) -> u64 {
         self.0.sum.load(Ordering::Relaxed)
@@ -214,12 +215,12 @@ impl Histogram {
         Snapshot { cumulative: cumulative.collect(), sum: self.sum() }
     }
 
-    /// Adds everything that `other` holds. Both have the bounds of their family.
+    /// Adds all observations of `other`, which must have the same bounds, to this histogram.
     pub(crate) fn absorb(&self, other: &Self) {
-        assert_eq!(self.0.bounds, other.0.bounds, "series of one family have the same bounds");
+        assert_eq!(self.0.bounds, other.0.bounds, "histograms must have the same bounds");
         for (mine, theirs) in self.0.counts.iter().zip(&other.0.counts) {
             let count = theirs.load(Ordering::Relaxed);
-            // Most of them are empty.
+            // Most sub-buckets are empty, so skip the atomic addition for them.
             if count > 0 {
                 mine.fetch_add(count, Ordering::Relaxed);
             }
@@ -237,7 +238,7 @@ mod tests {
 
     fn shown(unit: Unit, value: i128) -> String {
         let mut out = String::new();
-        unit.write(&mut out, value).expect("a string takes everything");
+        unit.write(&mut out, value).expect("writing to a String cannot fail");
         out
     }
 
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn an_observation_on_a_bound_is_below_it() {
+    fn bucket_bounds_are_inclusive() {
         let histogram = Histogram::new(&[10, 20], None);
         for value in [10, 11, 20, 21] {
             histogram.record(value);
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn every_value_lies_in_the_part_that_ends_next() {
+    fn value_is_recorded_in_correct_sub_bucket() {
         const BOUNDS: &[u64] = &[1, 3, 100, 1_000];
         for value in 0..=1_000 {
             let histogram = Histogram::new(BOUNDS, None);

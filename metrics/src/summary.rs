@@ -1,10 +1,11 @@
-//! Quantiles of the last minutes, as Kafka shows its times: made from a family of histograms, beside it.
+//! Summaries that export sliding-window quantiles of a histogram family, like Kafka's request time metrics.
 //!
-//! Recording is the histogram's alone. [`Registry::turn`](crate::Registry::turn) notes every so often where the histograms stand; a scrape
-//! shows the quantiles of what came since the oldest note, so two scrapers see the same and neither resets anything. Precise series need no
-//! notes: they keep what is `recent` themselves.
+//! Observations are recorded only in the histograms. [`Registry::tick`](crate::Registry::tick) periodically takes a
+//! baseline snapshot of them, and a scrape reports the quantiles of the observations since the oldest baseline. Scrapes
+//! reset nothing, so concurrent scrapers see the same values. Precise series maintain their own sliding window and need
+//! no baselines.
 //!
-//! Invariant: at most [`TURNS_KEPT`] notes are held, each as large as a scrape of the histograms.
+//! At most [`WINDOW_TICKS`] baselines are retained, each a full snapshot of the family.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -13,30 +14,32 @@ use crate::recent::SAMPLE_TURNS;
 use crate::registry::{Description, Histograms, Portion, Values};
 use crate::series::{Cell, Histogram, PARTS, Snapshot, end_of};
 
-/// With a turn every 30 seconds a scrape looks back over five minutes.
+/// The length of the sliding window in ticks. With a tick every 30 seconds, the window covers five minutes.
 pub const TURNS_KEPT: usize = 2 * SAMPLE_TURNS;
 
-/// As Kafka's exporter writes them, with their share.
+/// The exported quantiles, each with its label value as Kafka's JMX exporter formats it.
 pub(crate) const QUANTILES: [(&str, f64); 6] =
     [("0.50", 0.5), ("0.75", 0.75), ("0.95", 0.95), ("0.98", 0.98), ("0.99", 0.99), ("0.999", 0.999)];
 
-/// Histograms that are read and written at once: each has some two hundred counts, and a line for each bucket.
+/// The number of histograms processed per chunk. Each has about 200 counts and one output line per bucket.
 pub(crate) const HISTOGRAMS_AT_ONCE: usize = 50;
 
-/// The same for precise ones, which have twenty times as many counts.
+/// The number of precise histograms processed per chunk. Each has about 20 times as many counts as a regular one.
 const PRECISE_AT_ONCE: usize = 10;
 
-/// Where a histogram stood. A series that ended may have a successor with the same label values, which begins at nothing.
+/// A snapshot of a histogram together with its identity. The identity is needed because a retired series can be
+/// recreated with the same labels and restart from zero.
 type Note = (Weak<Cell>, Snapshot);
 
 fn note(histogram: &Histogram) -> Note {
     (Arc::downgrade(&histogram.0), histogram.snapshot())
 }
 
-/// What is recorded in all, and the quantiles of the last minutes in the recorded unit; none where nothing was recorded.
+/// The all-time snapshot of a series and its sliding-window quantiles in the recorded unit. The quantiles are `None` if
+/// the window is empty.
 pub(crate) type Summary = (Snapshot, Option<[u64; QUANTILES.len()]>);
 
-/// Quantiles of one name.
+/// A summary family that is derived from a histogram family.
 pub(crate) struct Summaries {
     pub(crate) description: Description,
     pub(crate) of: Histograms,
@@ -48,7 +51,8 @@ impl Summaries {
         Self { description, of: of.clone(), notes: Mutex::default() }
     }
 
-    /// Notes where the histograms stand.
+    /// Takes a new baseline of each histogram and drops the oldest if the window is full. Precise series advance their
+    /// own window instead.
     pub(crate) fn turn(&self) {
         let turn = |histogram: &Histogram| match histogram.recent() {
             Some(mut recent) => {
@@ -73,7 +77,7 @@ impl Summaries {
         notes.push_back(now);
     }
 
-    /// The next series behind `after`.
+    /// Computes the summaries for the next chunk of series after the key `after`.
     pub(crate) fn portion(&self, after: Option<&Values>) -> Portion<Summary> {
         if self.of.0.description.is_precise { self.of_samples(after) } else { self.of_buckets(after) }
     }
@@ -107,20 +111,24 @@ impl Summaries {
     }
 }
 
-/// The value below which this share lies, taken as even within a part of a bucket; above the highest bound that bound. `cumulative` ends
-/// with all.
+/// Estimates the quantile `level` by linear interpolation within a sub-bucket. The result is capped at the highest
+/// bound. The last element of `cumulative` must be the total count.
 fn quantile(cumulative: &[u64], bounds: &[u64], share: f64) -> u64 {
-    #[expect(clippy::cast_precision_loss, reason = "a share of a count")]
+    #[expect(clippy::cast_precision_loss, reason = "the rank is an estimate")]
     let rank = cumulative.last().map_or(0.0, |all| *all as f64 * share);
     let (mut from, mut below) = (0, 0);
     for (part, count) in cumulative.iter().enumerate().take(bounds.len() * PARTS) {
         let end = end_of(bounds, part);
-        #[expect(clippy::cast_precision_loss, reason = "counts and bounds of a histogram")]
+        #[expect(clippy::cast_precision_loss, reason = "the interpolation is an estimate")]
         let (reached, before, width) = (*count as f64, below as f64, (end - from) as f64);
         if reached >= rank && *count > below {
-            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it lies within the part")]
-            let share = (width * (rank - before) / (reached - before)).round() as u64;
-            return from + share;
+            #[expect(
+                clippy::cast_possible_truncation,
+                clippy::cast_sign_loss,
+                reason = "the result is within the sub-bucket width"
+            )]
+            let offset = (width * (rank - before) / (reached - before)).round() as u64;
+            return from + offset;
         }
         (from, below) = (end, *count);
     }
@@ -147,21 +155,21 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_those_of_the_last_turns_and_counts_those_of_all() {
+    fn quantiles_cover_window_and_totals_cover_all_time() {
         let (registry, wait) = recorded();
         (0..100).for_each(|_| wait.record(1500));
-        // In the middle of the part of a bucket that ends there.
+        // The estimate is the midpoint of the sub-bucket that ends at 1500.
         assert!(shown(&registry).contains("waitms{quantile=\"0.50\"} 1.438\n"), "{}", shown(&registry));
         registry.turn();
         (0..10).for_each(|_| wait.record(500));
         let text = shown(&registry);
         assert!(text.contains("waitms{quantile=\"0.50\"} 0.438\n"), "{text}");
         assert!(text.contains("waitms_count 110\n") && text.contains("waitms_sum 155\n"), "{text}");
-        assert_eq!(shown(&registry), text, "a scrape changes nothing");
+        assert_eq!(shown(&registry), text, "a scrape must not change any state");
     }
 
     #[test]
-    fn without_anything_new_there_is_no_quantile_and_old_turns_are_forgotten() {
+    fn empty_window_reports_nan() {
         let (registry, wait) = recorded();
         wait.record(1500);
         registry.turn();
@@ -172,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn histograms_may_be_shown_by_their_quantiles_alone() {
+    fn histogram_can_be_exported_as_summary_only() {
         let registry = Registry::new();
         let phase = Description::new("phasems", "Phase.").labels(&["request"]).unit(Unit::Thousandth);
         registry.quantiles(phase, &[1000, 2000]).with(&["Fetch"]).record(1500);
@@ -183,21 +191,21 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_near_those_of_all_values() {
+    fn estimated_quantiles_are_within_five_percent() {
         let registry = Registry::new();
         let description = Description::new("get_seconds", "Time.").unit(Unit::Millionth);
         let times = registry.histograms(description, crate::STORE_MICROS).with(&[]);
-        // As an object store answers: most in 60 to 160 ms, a few in up to 600.
+        // Simulate object store latencies: most are between 60 and 160 ms, with a tail up to 600 ms.
         let all: Vec<u64> = (0..1000_u64).map(|n| 60_000 + n * 100 + n.saturating_sub(950) * 9_000).collect();
         all.iter().for_each(|micros| times.record(*micros));
         for (share, exact) in [(0.5, all[500]), (0.95, all[950]), (0.99, all[990])] {
             let told = quantile(&times.snapshot().cumulative, crate::STORE_MICROS, share);
-            assert!(told.abs_diff(exact) * 20 < exact, "{share}: {told} for {exact}");
+            assert!(told.abs_diff(exact) * 20 < exact, "{share}: got {told}, expected {exact}");
         }
     }
 
     #[test]
-    fn precise_quantiles_are_of_all_threads_outlive_their_series_and_pass() {
+    fn precise_quantiles_merge_threads_survive_retirement_and_expire() {
         let registry = Registry::new();
         let waits = registry.histograms(Description::new("wait", "Wait.").labels(&["client_id"]).precise(), &[250]);
         registry.summaries(Description::new("waitms", "Wait."), &waits);
@@ -218,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_that_begins_again_is_not_compared_with_the_one_before() {
+    fn recreated_series_ignores_baseline_of_predecessor() {
         let registry = Registry::new();
         let waits = registry.histograms(Description::new("wait", "Wait.").labels(&["client_id"]), &[1000]);
         registry.summaries(Description::new("waits", "Wait."), &waits);

@@ -1,8 +1,7 @@
-//! The scrape as text: Prometheus' format 0.0.4, or OpenMetrics 1.0 for those who ask for it.
+//! Renders metrics in the Prometheus 0.0.4 or OpenMetrics 1.0 text format.
 //!
-//! Pure.
-//! Invariant: no byte of a label value can end the value or the line; one family stands together, after its HELP and
-//! TYPE; two scrapes of the same state are equal byte for byte.
+//! Label values are escaped, so they cannot terminate their quotes or their line. The series of a family are contiguous
+//! and follow its `HELP` and `TYPE` lines. Two scrapes of the same state produce identical bytes.
 
 use std::fmt::{self, Write};
 use std::vec::IntoIter;
@@ -11,20 +10,20 @@ use crate::registry::{AnyFamily, Description, Family, Values, Whole};
 use crate::series::{Gauge, Histogram, Snapshot};
 use crate::summary::{HISTOGRAMS_AT_ONCE, QUANTILES, Summaries};
 
-/// Counters or gauges that are read and written at once.
+/// The number of counters or gauges rendered per chunk.
 const NUMBERS_AT_ONCE: usize = 2_000;
 
-/// Which text a scraper wants.
+/// The text exposition format of a scrape.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
-    /// `text/plain; version=0.0.4; charset=utf-8`
+    /// The Prometheus text format, `text/plain; version=0.0.4; charset=utf-8`.
     Prometheus,
-    /// `application/openmetrics-text; version=1.0.0; charset=utf-8`
+    /// The OpenMetrics text format, `application/openmetrics-text; version=1.0.0; charset=utf-8`.
     OpenMetrics,
 }
 
 impl Format {
-    /// Chooses by the `Accept` header of a scrape.
+    /// Selects the format from the `Accept` header of a scrape request.
     #[must_use]
     pub fn for_accept(accept: Option<&str>) -> Self {
         match accept {
@@ -33,7 +32,7 @@ impl Format {
         }
     }
 
-    /// The `Content-Type` of the answer.
+    /// Returns the `Content-Type` header for the response.
     #[must_use]
     pub const fn content_type(self) -> &'static str {
         match self {
@@ -43,12 +42,12 @@ impl Format {
     }
 }
 
-/// A scrape that is being written, in portions of well below a millisecond.
+/// A scrape in progress, rendered in chunks that each take well under a millisecond.
 ///
-/// Invariant: no family is locked while text is written.
+/// No family is locked while text is being formatted.
 pub struct Page {
     format: Format,
-    /// The family that is being written, and the last of its series that was.
+    /// The partially rendered family and the key of its last rendered series.
     begun: Option<(AnyFamily, Option<Values>)>,
     rest: IntoIter<AnyFamily>,
 }
@@ -58,7 +57,7 @@ impl Page {
         Self { format, begun: None, rest: families.into_iter() }
     }
 
-    /// Appends the next portion; `false`: the page is whole.
+    /// Appends the next chunk to `out`. Returns `false` once the scrape is complete.
     pub fn write(&mut self, out: &mut String) -> bool {
         let next = self.begun.take().or_else(|| Some((self.rest.next()?, None)));
         let Some((family, last)) = next else {
@@ -88,7 +87,7 @@ impl Page {
     }
 }
 
-/// A string takes everything that is written to it.
+/// Unwraps the result of writing to a `String`, which cannot fail.
 fn done(written: fmt::Result) {
     written.expect("writing to a string does not fail");
 }
@@ -96,7 +95,7 @@ fn done(written: fmt::Result) {
 fn write_head(description: &Description, kind: &str, format: Format, out: &mut String) {
     let name = match format {
         Format::Prometheus => description.name,
-        // OpenMetrics names the family of a counter without the suffix of its samples.
+        // In OpenMetrics, the family name of a counter omits the `_total` suffix of its samples.
         Format::OpenMetrics if kind == "counter" => description.name.strip_suffix("_total").unwrap_or(description.name),
         Format::OpenMetrics => description.name,
     };
@@ -111,7 +110,8 @@ fn write_head(description: &Description, kind: &str, format: Format, out: &mut S
     done(write!(out, "\n# TYPE {name} {kind}\n"));
 }
 
-/// Writes series behind `after`; gives the last of them unless it is that of the family. So do the next two.
+/// Writes the next chunk of counters or gauges after the key `after`. Returns the key at which to resume, or `None` at
+/// the end of the family. `write_histograms` and `write_summaries` follow the same convention.
 fn write_numbers<S: Clone>(
     family: &Family<S>,
     after: Option<&Values>,
@@ -130,7 +130,7 @@ fn write_numbers<S: Clone>(
     last
 }
 
-/// Writes the one value that all series make.
+/// Writes the aggregate of all series in the family as a single sample.
 fn write_whole(family: &Family<Gauge>, whole: Whole, out: &mut String) -> Option<Values> {
     let description = &family.description;
     let (series, last) = family.portion(None, usize::MAX, |gauge| i128::from(gauge.value()));
@@ -189,7 +189,8 @@ fn write_totals(description: &Description, values: &[Box<str>], all: &Snapshot, 
     done(writeln!(out, " {}", all.cumulative.last().copied().unwrap_or(0)));
 }
 
-/// OpenMetrics wants bounds written as floats; the same text in both formats keeps one series one series.
+/// Formats a bucket bound as a float, as OpenMetrics requires. Both formats use the same text, so that a series keeps
+/// its identity when the scraper switches formats.
 fn bound_text(description: &Description, bound: u64) -> String {
     let mut text = String::new();
     done(description.unit.write(&mut text, i128::from(bound)));
@@ -199,7 +200,7 @@ fn bound_text(description: &Description, bound: u64) -> String {
     text
 }
 
-/// `more`: a label that the format itself has.
+/// Writes the label set of a sample. `extra` is a label that the format defines, such as `le` or `quantile`.
 fn write_labels(description: &Description, values: &[Box<str>], more: Option<(&str, &str)>, out: &mut String) {
     let labels = description.labels.iter().copied().zip(values.iter().map(AsRef::as_ref));
     let mut separator = '{';
@@ -235,7 +236,7 @@ mod tests {
         Description::new("bytes_total", "Bytes with \"quotes\",\na \\ and more.").labels(&["id"]);
 
     #[test]
-    fn hostile_values_stay_inside_their_quotes() {
+    fn label_values_and_help_text_are_escaped() {
         let registry = Registry::new();
         let family = registry.counters(BYTES);
         for id in ["a\"b", "a\\b", "a\nevil_metric 1", "x} 1", "emoji-\u{1f600}", "type=foo,name=bar:1"] {
@@ -257,18 +258,20 @@ mod tests {
     }
 
     #[test]
-    fn a_large_family_comes_in_portions_and_may_lose_a_series_in_between() {
+    fn large_family_renders_in_chunks_while_series_are_retired() {
         let registry = Registry::new();
         let family = registry.counters(BYTES);
         (0..2 * NUMBERS_AT_ONCE).for_each(|number| family.with(&[&format!("{number:05}")]).add(7));
         let (mut page, mut out, mut lines) = (registry.page(Format::OpenMetrics), String::new(), Vec::new());
         while page.write(&mut out) {
             if lines.is_empty() {
-                family.fold(&["00000"], family.with(&["00000"])).expect("a page that is being written holds no series");
+                family
+                    .fold(&["00000"], family.with(&["00000"]))
+                    .expect("a scrape in progress must not hold series handles");
             }
             lines.push(out.lines().count());
         }
-        // The head has two lines; what ended is counted in the last series.
+        // The family header has two lines, and the retired series adds the overflow series at the end.
         assert_eq!(lines, [NUMBERS_AT_ONCE + 2, 2 * NUMBERS_AT_ONCE + 2, 2 * NUMBERS_AT_ONCE + 3]);
         assert!(out.ends_with("bytes_total{id=\"__other__\"} 7\n# EOF\n"), "{}", &out[out.len() - 100..]);
     }
@@ -283,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gauge_whose_name_is_that_of_a_count_has_no_type() {
+    fn gauge_with_count_suffix_is_untyped() {
         let registry = Registry::new();
         registry.gauges(Description::new("connection_count", "Open.")).with(&[]).set(3);
         for (format, kind) in [(Format::Prometheus, "untyped"), (Format::OpenMetrics, "unknown")] {
@@ -317,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn gauges_of_several_threads_may_be_shown_as_one_value() {
+    fn per_thread_gauges_can_be_aggregated() {
         let registry = Registry::new();
         for (name, whole) in [("idle", Whole::Mean), ("lag", Whole::Max), ("led", Whole::Sum)] {
             let family = registry.gauges(Description::new(name, "Of all.").labels(&["shard"]).whole(whole));
@@ -333,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn gauges_show_negative_values_and_leave_when_removed() {
+    fn gauges_can_be_negative_and_removed() {
         let registry = Registry::new();
         let family = registry.gauges(Description::new("lag", "Lag.").labels(&["partition"]));
         family.with(&["0"]).add(-2);

@@ -1,4 +1,4 @@
-//! Writes a Fetch response, versions 4 to 18, without touching records.
+//! Encodes Fetch responses (versions 4 to 18) without copying the records.
 //!
 //! ```text
 //! length i32 · correlation id i32 · tags (12..)
@@ -11,14 +11,13 @@
 //!                    1 current_leader { leader_id i32 · leader_epoch i32 · tags }
 //!                    2 snapshot_id { end_offset i64 · epoch i32 · tags } ] · tags ]
 //! · tags (12..): 0 node_endpoints [ id i32 · host string · port i32 · rack nullable string · tags ] (16..)
-//!                23040 nullable bytes, private to our own replicas (17..)
+//!                23040 nullable bytes, Sakia-specific, sent only to replicas (17..)
 //! ```
-//! Path: the last step of a fetched batch: from the log's ranges to the socket's writev. Pure.
 //!
-//! All bytes that are not records go into one buffer; records stay the `Bytes` they are. The result is both in order.
-//! The length in front is set at the end.
+//! All fields except the records are written to one buffer. The result is a list that interleaves slices of that buffer
+//! with the original record buffers, ready for a vectored write to the socket. The length prefix is filled in last.
 //!
-//! Cost: one buffer and one list per response, two entries in it per partition with records.
+//! Each response allocates one buffer and one list, with two list entries for each partition that has records.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -32,99 +31,99 @@ const TOPIC_ID_FROM: i16 = 13;
 const ENDPOINTS_FROM: i16 = 16;
 const LENGTH_LEN: usize = 4;
 
-/// What stands in front of the topics.
+/// The fields of a Fetch response that precede the topics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FetchResponseStart {
-    /// Comes back from the request.
+    /// The correlation ID of the request.
     pub correlation_id: i32,
-    /// How long the client was or will be held back, in ms.
+    /// The time in milliseconds for which the client is throttled.
     pub throttle_time_ms: i32,
-    /// Error of the whole response (version 7 and later).
+    /// The top-level error code (version 7 and later).
     pub error_code: i16,
-    /// The session, 0 for none (version 7 and later).
+    /// The fetch session ID, or 0 for no session (version 7 and later).
     pub session_id: i32,
 }
 
-/// A transaction whose records in this response are to be skipped.
+/// An aborted transaction whose records a `read_committed` consumer must skip.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AbortedTransaction {
-    /// Its producer.
+    /// The producer that started the transaction.
     pub producer_id: ProducerId,
-    /// Its first record in this partition.
+    /// The offset of the first record of the transaction in this partition.
     pub first_offset: Offset,
 }
 
-/// Where a replica's log parts from the leader's.
+/// The point at which a follower's log diverges from the leader's log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DivergingEpoch {
-    /// Largest epoch of the leader's log that is not above the replica's.
+    /// The largest epoch in the leader's log that does not exceed the follower's last fetched epoch.
     pub epoch: LeaderEpoch,
-    /// Its end in the leader's log.
+    /// The end offset of that epoch in the leader's log.
     pub end_offset: Offset,
 }
 
-/// Who leads a partition, for a client that asked the wrong broker.
+/// The current leader of a partition, returned to a client whose metadata is stale (KIP-951).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CurrentLeader {
-    /// The leader, if there is one.
+    /// The ID of the leader, or `None` if the partition has no leader.
     pub leader_id: Option<BrokerId>,
-    /// Its leadership.
+    /// The latest known leader epoch.
     pub leader_epoch: LeaderEpoch,
 }
 
-/// A snapshot to be fetched instead of records.
+/// Identifies a snapshot that the client must fetch instead of records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotId {
-    /// Its end.
+    /// The offset at which the snapshot ends.
     pub end_offset: Offset,
-    /// Its epoch.
+    /// The leader epoch of the last record that the snapshot covers.
     pub epoch: LeaderEpoch,
 }
 
-/// Address of a broker named as current leader.
+/// The address of a broker that the response names as a current leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeEndpoint<'a> {
-    /// The broker.
+    /// The node ID of the broker.
     pub id: BrokerId,
-    /// Host name or address.
+    /// The advertised host name or IP address.
     pub host: &'a str,
-    /// Port.
+    /// The advertised port.
     pub port: u16,
-    /// Rack, if it has one.
+    /// The rack of the broker, if configured.
     pub rack: Option<&'a str>,
 }
 
-/// One partition's answer, without its records.
+/// The response for one partition, excluding its records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FetchedPartition<'a> {
-    /// Its number as asked for.
+    /// The partition index from the request.
     pub index: i32,
-    /// Kafka's code.
+    /// The partition-level error code.
     pub error_code: i16,
-    /// `None` is -1.
+    /// The high watermark. `None` is encoded as -1.
     pub high_watermark: Option<Offset>,
-    /// `None` is -1.
+    /// The last stable offset. `None` is encoded as -1.
     pub last_stable_offset: Option<Offset>,
-    /// `None` is -1 (version 5 and later).
+    /// The log start offset (version 5 and later). `None` is encoded as -1.
     pub log_start_offset: Option<Offset>,
-    /// `None` is null: the consumer reads uncommitted records.
+    /// The aborted transactions in the returned range, or `None` for a `read_uncommitted` fetch.
     pub aborted_transactions: Option<&'a [AbortedTransaction]>,
-    /// A replica nearer to the consumer (version 11 and later).
+    /// The replica from which the consumer should fetch instead (version 11 and later).
     pub preferred_read_replica: Option<BrokerId>,
-    /// For a replica that must truncate (version 12 and later).
+    /// Set if the follower must truncate its log (version 12 and later).
     pub diverging_epoch: Option<DivergingEpoch>,
-    /// Beside NOT_LEADER_OR_FOLLOWER and FENCED_LEADER_EPOCH (version 12 and later).
+    /// Set with `NOT_LEADER_OR_FOLLOWER` and `FENCED_LEADER_EPOCH` (version 12 and later).
     pub current_leader: Option<CurrentLeader>,
-    /// Beside a metadata log that starts later (version 12 and later).
+    /// Set if the fetch offset is below the start of the metadata log (version 12 and later).
     pub snapshot_id: Option<SnapshotId>,
 }
 
-/// See the module. Fields that the version does not have are left out.
+/// An incremental encoder for one Fetch response. Fields that do not exist in the version are omitted.
 #[derive(Debug)]
 pub struct FetchResponseWriter {
     version: i16,
     out: Writer,
-    /// `out` up to here is in `pieces`.
+    /// The length of the prefix of `out` that `chunks` already covers.
     cut: usize,
     pieces: Vec<Piece>,
     records_len: usize,
@@ -134,32 +133,35 @@ pub struct FetchResponseWriter {
 
 #[derive(Debug)]
 enum Piece {
-    /// Bytes of `out` up to this position.
+    /// The bytes of `out` from the end of the previous such chunk up to this position.
     OutUpTo(usize),
     Records(Bytes),
 }
 
 impl FetchResponseWriter {
-    /// Starts a response with `topic_count` topics. Panics outside [`FETCH_VERSIONS`]: the request was refused then.
+    /// Starts a response with `topic_count` topics.
     ///
     /// # Errors
-    /// `TooLarge`.
+    /// [`WireError::TooLarge`] if `topic_count` exceeds 2^31 - 1.
+    ///
+    /// # Panics
+    /// If `version` is outside [`FETCH_VERSIONS`]. Such a request is rejected when it is decoded.
     pub fn new(version: i16, start: FetchResponseStart, topic_count: usize) -> Result<Self, WireError> {
         Self::over(BytesMut::with_capacity(256), version, start, topic_count)
     }
 
-    /// As [`Self::new`], writing into an empty buffer whose memory is used again.
+    /// Like [`Self::new`], but reuses the allocation of `buffer`, which must be empty.
     ///
     /// # Errors
-    /// `TooLarge`.
+    /// [`WireError::TooLarge`] if `topic_count` exceeds 2^31 - 1.
     pub fn over(
         buffer: BytesMut,
         version: i16,
         start: FetchResponseStart,
         topic_count: usize,
     ) -> Result<Self, WireError> {
-        assert!(FETCH_VERSIONS.contains(&version), "fetch version {version} was refused when it was read");
-        assert!(buffer.is_empty(), "a response starts its buffer");
+        assert!(FETCH_VERSIONS.contains(&version), "unsupported fetch version {version}");
+        assert!(buffer.is_empty(), "response buffer must be empty");
         let mut out = Writer::over(buffer);
         out.set_form(Form::of(version, COMPACT_FROM));
         out.i32(0);
@@ -175,13 +177,14 @@ impl FetchResponseWriter {
         Ok(Self { version, out, cut: 0, pieces, records_len: 0, topics_left: topic_count, partitions_left: 0 })
     }
 
-    /// Starts the next topic, with `partition_count` partitions to follow. The version says whether by name or by id.
+    /// Starts the next topic, which must be followed by `partition_count` partitions.
     ///
     /// # Errors
-    /// `TooLarge`, `StringTooLong`, and `Null` if the version calls topics otherwise than `topic` does.
+    /// [`WireError::Null`] if `topic` is a name and the version requires an ID, or vice versa.
+    /// [`WireError::StringTooLong`] or [`WireError::TooLarge`] if the name or the count exceeds the protocol limit.
     pub fn topic(&mut self, topic: TopicRef<'_>, partition_count: usize) -> Result<&mut Self, WireError> {
-        assert_eq!(self.partitions_left, 0, "the topic before has all its partitions");
-        assert!(self.topics_left > 0, "no more topics than announced");
+        assert_eq!(self.partitions_left, 0, "previous topic is missing partitions");
+        assert!(self.topics_left > 0, "more topics written than declared");
         self.topics_left -= 1;
         match topic {
             TopicRef::Name(name) if self.version < TOPIC_ID_FROM => self.out.string(name)?,
@@ -196,16 +199,16 @@ impl FetchResponseWriter {
         Ok(self)
     }
 
-    /// The next partition of the topic, with its records in order.
+    /// Writes the next partition of the current topic, with `records` in the given order.
     ///
     /// # Errors
-    /// `TooLarge` if the records of one partition reach 2 GiB.
+    /// [`WireError::TooLarge`] if the records total 2 GiB or more.
     pub fn partition(
         &mut self,
         partition: &FetchedPartition<'_>,
         records: impl IntoIterator<Item = Bytes, IntoIter: Clone>,
     ) -> Result<&mut Self, WireError> {
-        assert!(self.partitions_left > 0, "no more partitions than announced");
+        assert!(self.partitions_left > 0, "more partitions written than declared");
         self.partitions_left -= 1;
         self.partition_fields(partition)?;
         let records = records.into_iter();
@@ -224,20 +227,25 @@ impl FetchResponseWriter {
         Ok(self)
     }
 
-    /// Bytes of records so far: what counts against the request's limits.
+    /// Returns the total size of the records written so far, which counts against the size limits of the request.
     #[must_use]
     pub fn records_len(&self) -> usize {
         self.records_len
     }
 
-    /// Ends the response: brokers named as leaders (left out below version 16), and our private field for a replica of
-    /// ours (left out below version 17). The pieces are to be sent one after the other. Panics if topics or partitions are missing.
+    /// Completes the response and returns the buffers to send, in order.
+    ///
+    /// `endpoints` lists the brokers named as current leaders and is omitted before version 16. `private` is the
+    /// Sakia-specific tagged field for replicas and is omitted before version 17.
     ///
     /// # Errors
-    /// `TooLarge` if the whole response reaches 2 GiB.
+    /// [`WireError::TooLarge`] if the response is 2 GiB or larger.
+    ///
+    /// # Panics
+    /// If fewer topics or partitions were written than declared.
     pub fn finish(mut self, endpoints: &[NodeEndpoint<'_>], private: Option<&[u8]>) -> Result<Vec<Bytes>, WireError> {
-        assert_eq!(self.topics_left, 0, "all announced topics are written");
-        assert_eq!(self.partitions_left, 0, "all announced partitions are written");
+        assert_eq!(self.topics_left, 0, "fewer topics written than declared");
+        assert_eq!(self.partitions_left, 0, "fewer partitions written than declared");
         self.response_tags(endpoints, private)?;
         let len = self.out.len() - LENGTH_LEN + self.records_len;
         let wire_len = i32::try_from(len).map_err(|_| WireError::TooLarge(len))?;
@@ -282,7 +290,7 @@ impl FetchResponseWriter {
 
     fn partition_tags(&mut self, partition: &FetchedPartition<'_>) -> Result<(), WireError> {
         let FetchedPartition { diverging_epoch, current_leader, snapshot_id, .. } = partition;
-        // Nearly every partition has none; the general writer of tags would allocate.
+        // Most partitions have no tagged fields, and this shortcut avoids the allocation in `Writer::tagged`.
         if diverging_epoch.is_none() && current_leader.is_none() && snapshot_id.is_none() {
             self.out.no_tagged();
             return Ok(());

@@ -1,4 +1,4 @@
-//! A Fetch request, versions 4 to 18, as places in its frame.
+//! A zero-copy view of a Fetch request (versions 4 to 18).
 //!
 //! ```text
 //! replica_id i32 (..=14) · max_wait_ms i32 · min_bytes i32 · max_bytes i32 · isolation_level i8
@@ -9,14 +9,12 @@
 //!       · tags: 0 replica_directory_id uuid (17..), 1 high_watermark i64 (18..) ] · tags ]
 //! · forgotten_topics [ name or topic_id · partitions [ i32 ] · tags ] (7..) · rack_id string (11..)
 //! · tags: 0 cluster_id nullable string (12..), 1 replica_state { replica_id i32 · replica_epoch i64 · tags } (15..),
-//!         23040 nullable bytes, private to our own replicas (17..)
+//!         23040 nullable bytes, Sakia-specific, sent only by replicas (17..)
 //! ```
-//! Compact and tagged from version 12.
+//! Versions 12 and later are flexible.
 //!
-//! Path: from the connection's frame to the partitions' owners. Pure.
-//!
-//! Cost: one entry per partition in a list; no copy of strings. A view keeps its
-//! frame alive until it is cleared.
+//! The view stores one entry per partition and refers to strings by their position in the frame. It keeps the frame
+//! alive until it is cleared.
 
 use std::ops::RangeInclusive;
 
@@ -26,58 +24,59 @@ use crate::codec::{Form, Reader, Tagged, WireError};
 use crate::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, Uuid};
 use crate::topic_ref::{Span, TopicEntry, TopicForm, TopicRef, check_partitions, empty, nullable_span};
 
-/// Versions this view reads.
+/// The Fetch versions that the view can decode.
 pub const FETCH_VERSIONS: RangeInclusive<i16> = 4..=18;
 const COMPACT_FROM: i16 = 12;
 const TOPIC_ID_FROM: i16 = 13;
 const REPLICA_STATE_FROM: i16 = 15;
 
-/// Tagged field at the top level of request and response that only our own replicas use: nullable bytes.
+/// The tag of the Sakia-specific top-level field in Fetch requests and responses. Its value is a nullable byte string
+/// that only replicas exchange.
 pub const PRIVATE_TAG: u32 = 23_040;
-/// First version that has it.
+/// The first Fetch version that supports [`PRIVATE_TAG`].
 pub const PRIVATE_FROM: i16 = 17;
 
-/// Which records a consumer may see.
+/// The isolation level of a consumer fetch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Isolation {
-    /// All below the high watermark.
+    /// All records below the high watermark are visible.
     #[default]
     ReadUncommitted,
-    /// Those of open transactions are held back, aborted ones are listed.
+    /// Only records below the last stable offset are visible, and the response lists aborted transactions.
     ReadCommitted,
 }
 
-/// The replica that asks.
+/// Identifies the replica that sent a Fetch request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FetchReplica {
-    /// Its broker.
+    /// The ID of the broker that hosts the replica.
     pub id: BrokerId,
-    /// Its broker's registration (version 15 and later).
+    /// The epoch of that broker (version 15 and later).
     pub epoch: Option<BrokerEpoch>,
 }
 
-/// What is asked of one partition.
+/// The fetch parameters for one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FetchPartition {
-    /// Its number as sent; may be negative, which is an unknown partition.
+    /// The partition index as sent. A negative index is treated as an unknown partition.
     pub index: i32,
-    /// Leadership the client believes in.
+    /// The latest leader epoch known to the client.
     pub current_leader_epoch: Option<LeaderEpoch>,
-    /// First offset wanted, as sent: negative is out of range.
+    /// The offset to fetch from, as sent. A negative offset is treated as out of range.
     pub fetch_offset: i64,
-    /// Leadership that wrote the last record the replica has.
+    /// The leader epoch of the last record in the follower's log.
     pub last_fetched_epoch: Option<LeaderEpoch>,
-    /// The replica's own start.
+    /// The log start offset of the follower.
     pub log_start_offset: Option<Offset>,
-    /// Bytes wanted at most, save for the first batch of a response.
+    /// The maximum number of record bytes for this partition. The first batch of a response may exceed it.
     pub partition_max_bytes: i32,
-    /// The replica's log folder (version 17 and later); zero if not given.
+    /// The ID of the follower's log directory (version 17 and later), or zero if absent.
     pub replica_directory_id: Uuid,
-    /// High watermark the replica knows (version 18 and later).
+    /// The high watermark known to the follower (version 18 and later).
     pub high_watermark: Option<Offset>,
 }
 
-/// See the module.
+/// A decoded Fetch request that refers to its frame. A view can be reused for successive requests.
 #[derive(Debug, Default)]
 pub struct FetchView {
     frame: Bytes,
@@ -104,37 +103,40 @@ struct Fields {
     private: Option<Span>,
 }
 
-/// One topic of the request.
+/// A topic in a Fetch request, with the partitions to fetch.
 #[derive(Clone, Copy, Debug)]
 pub struct FetchTopic<'a> {
-    /// Its name or id.
+    /// The topic name or ID, depending on the request version.
     pub topic: TopicRef<'a>,
-    /// Its partitions in the order of the request.
+    /// The partitions in request order.
     pub partitions: &'a [FetchPartition],
 }
 
-/// One topic with partitions that the session shall no longer have.
+/// A topic with partitions to remove from the fetch session.
 #[derive(Clone, Copy, Debug)]
 pub struct ForgottenTopic<'a> {
-    /// Its name or id.
+    /// The topic name or ID, depending on the request version.
     pub topic: TopicRef<'a>,
-    /// Partition numbers as sent.
+    /// The partition indexes as sent.
     pub partitions: &'a [i32],
 }
 
 impl FetchView {
-    /// A view of nothing.
+    /// Creates an empty view.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Reads the request whose body starts at byte `body_at` of `frame`. What the view held before is dropped; after an
-    /// error it holds nothing. Bytes behind the last field are no error, as in Kafka: see [`Self::trailing`].
+    /// Decodes the request whose body starts at byte `body_at` of `frame`, replacing the contents of the view. The view
+    /// is empty after an error. As in Kafka, trailing bytes are allowed (see [`Self::trailing`]).
     ///
     /// # Errors
-    /// `Version` outside [`FETCH_VERSIONS`]; else as the fields, `Value` for an isolation level nobody defined,
-    /// `TooLarge` for more partitions than [`PARTITIONS_MAX`](crate::topic_ref::PARTITIONS_MAX).
+    /// - [`WireError::Version`] if `version` is outside [`FETCH_VERSIONS`].
+    /// - [`WireError::Value`] if the isolation level is unknown.
+    /// - [`WireError::TooLarge`] if there are more than [`PARTITIONS_MAX`](crate::topic_ref::PARTITIONS_MAX)
+    ///   partitions.
+    /// - Another [`WireError`] if a field is malformed.
     pub fn decode(&mut self, frame: &Bytes, body_at: usize, version: i16) -> Result<(), WireError> {
         self.clear();
         let result = self.fill(frame, body_at, version);
@@ -145,13 +147,13 @@ impl FetchView {
         result
     }
 
-    /// Bytes behind the last field: they mean nothing to us.
+    /// Returns the number of ignored bytes after the last field.
     #[must_use]
     pub fn trailing(&self) -> usize {
         self.trailing
     }
 
-    /// Lets the frame go. The lists keep their memory for the next request.
+    /// Releases the frame. The lists keep their capacity for the next request.
     pub fn clear(&mut self) {
         self.frame = Bytes::new();
         self.trailing = 0;
@@ -170,7 +172,7 @@ impl FetchView {
         r.take(body_at)?;
         r.set_form(Form::of(version, COMPACT_FROM));
         self.fields.read_first(r, version)?;
-        // A topic takes at least its name's length and its count.
+        // A topic takes at least two bytes, for the name length and the partition count.
         for _ in 0..r.count(2)? {
             self.topic(r, version)?;
         }
@@ -191,7 +193,7 @@ impl FetchView {
     fn topic(&mut self, r: &mut Reader<'_>, version: i16) -> Result<(), WireError> {
         let mut topic = TopicEntry::read(r, topic_form(version))?;
         let first = self.partitions.len();
-        // Index, offset and limit are there in every version.
+        // The index, fetch offset and size limit take 16 bytes and exist in every version.
         let count = r.count(16)?;
         check_partitions(first + count)?;
         for _ in 0..count {
@@ -219,74 +221,74 @@ impl FetchView {
         Ok(())
     }
 
-    /// The replica that asks; `None` is a consumer.
+    /// Returns the replica that sent the request, or `None` for a consumer.
     #[must_use]
     pub fn replica(&self) -> Option<FetchReplica> {
         let id = BrokerId::from_wire(self.fields.replica_id)?;
         Some(FetchReplica { id, epoch: BrokerEpoch::from_wire(self.fields.replica_epoch) })
     }
 
-    /// How long the response may wait for `min_bytes`, in ms.
+    /// Returns the maximum time in milliseconds to wait for `min_bytes` to become available.
     #[must_use]
     pub fn max_wait_ms(&self) -> i32 {
         self.fields.max_wait_ms
     }
 
-    /// Bytes of records worth answering before that.
+    /// Returns the number of record bytes to accumulate before responding.
     #[must_use]
     pub fn min_bytes(&self) -> i32 {
         self.fields.min_bytes
     }
 
-    /// Bytes of records in the whole response, save for its first batch.
+    /// Returns the maximum number of record bytes in the response. The first batch may exceed it.
     #[must_use]
     pub fn max_bytes(&self) -> i32 {
         self.fields.max_bytes
     }
 
-    /// Which records the consumer may see.
+    /// Returns the isolation level, which determines the records that a consumer may read.
     #[must_use]
     pub fn isolation(&self) -> Isolation {
         self.fields.isolation
     }
 
-    /// The session this request belongs to; 0 is none.
+    /// Returns the fetch session ID, or 0 if the request has no session.
     #[must_use]
     pub fn session_id(&self) -> i32 {
         self.fields.session_id
     }
 
-    /// Its number in the session: 0 opens one, -1 closes it (and is what versions below 7 mean).
+    /// Returns the fetch session epoch: 0 creates a session and -1 closes it. Versions before 7 imply -1.
     #[must_use]
     pub fn session_epoch(&self) -> i32 {
         self.fields.session_epoch
     }
 
-    /// Where the consumer stands; empty if it does not say.
+    /// Returns the rack of the consumer, or an empty string if it sent none.
     #[must_use]
     pub fn rack_id(&self) -> &str {
         self.fields.rack_id.map_or("", |span| span.text(&self.frame))
     }
 
-    /// The cluster the replica believes in.
+    /// Returns the cluster ID that the replica expects, if it sent one.
     #[must_use]
     pub fn cluster_id(&self) -> Option<&str> {
         self.fields.cluster_id.map(|span| span.text(&self.frame))
     }
 
-    /// What is in our private tagged field.
+    /// Returns the value of the Sakia-specific tagged field ([`PRIVATE_TAG`]).
     #[must_use]
     pub fn private_field(&self) -> Option<Bytes> {
         self.fields.private.map(|span| span.slice(&self.frame))
     }
 
-    /// Partitions of all topics.
+    /// Returns the total number of partitions to fetch across all topics.
     #[must_use]
     pub fn partition_count(&self) -> usize {
         self.partitions.len()
     }
 
-    /// The topics in the order of the request.
+    /// Iterates over the topics in request order.
     pub fn topics(&self) -> impl ExactSizeIterator<Item = FetchTopic<'_>> {
         self.topics.iter().map(|entry| FetchTopic {
             topic: entry.topic(&self.frame),
@@ -294,7 +296,7 @@ impl FetchView {
         })
     }
 
-    /// What the session shall no longer have.
+    /// Iterates over the topics with partitions to remove from the fetch session.
     pub fn forgotten_topics(&self) -> impl ExactSizeIterator<Item = ForgottenTopic<'_>> {
         self.forgotten_topics.iter().map(|entry| ForgottenTopic {
             topic: entry.topic(&self.frame),
@@ -361,7 +363,7 @@ fn read_partition(r: &mut Reader<'_>, version: i16) -> Result<FetchPartition, Wi
     r.tagged(|tag, r| {
         match tag {
             0 if version >= 17 => partition.replica_directory_id = r.uuid()?,
-            // The largest number says "not supported", like the field's absence.
+            // `i64::MAX` means that the follower does not support the field, the same as omitting it.
             1 if version >= 18 => partition.high_watermark = Offset::from_wire(r.i64()?).filter(|o| o.get() < i64::MAX),
             _ => return Ok(Tagged::Unknown),
         }

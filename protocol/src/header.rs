@@ -1,4 +1,4 @@
-//! What stands before the body of a request and of a response.
+//! Request and response headers, and the framing of complete messages.
 //!
 //! ```text
 //! frame     length i32 (of what follows) · header · body
@@ -8,8 +8,11 @@
 //! response  v0: correlation id i32
 //!           v1: + tagged fields
 //! ```
-//! The client id is the one string that may be no UTF-8: clients name themselves, and have nothing else refused for it.
-//! Invariant: the response to ApiVersions always has header v0, so that a client of any version can read it.
+//!
+//! The client ID is the only string that may contain invalid UTF-8. Applications choose it freely, and a request is not
+//! rejected because of it.
+//!
+//! An ApiVersions response always uses header v0, so that a client of any version can read it.
 
 use std::borrow::Cow;
 
@@ -18,27 +21,27 @@ use bytes::{BufMut, Bytes};
 use crate::api::ApiKey;
 use crate::codec::{Encode, Form, Reader, WireError, Writer};
 
-/// Bytes of the length in front of a frame.
+/// The size in bytes of the length prefix of a frame.
 pub const LENGTH_BYTES: usize = 4;
 
-/// The header of a request, borrowed from its frame.
+/// A request header that borrows from its frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RequestHeader<'a> {
-    /// Which request follows. Always a key we know.
+    /// The type of the request. Decoding fails for unknown keys.
     pub api_key: ApiKey,
-    /// In which version. May be one that we do not know.
+    /// The version of the request, which may be unsupported.
     pub api_version: i16,
-    /// Comes back in the response.
+    /// The ID that the response echoes so that the client can match it to the request.
     pub correlation_id: i32,
-    /// Who the client says it is.
+    /// The `client.id` of the sender.
     pub client_id: Option<Cow<'a, str>>,
 }
 
 impl<'a> RequestHeader<'a> {
-    /// Reads the header (after the length) and leaves `r` at the body.
+    /// Decodes the header that follows the length prefix and leaves `r` at the start of the body.
     ///
     /// # Errors
-    /// `UnknownApi` for a key we have never heard of; else as the fields.
+    /// [`WireError::UnknownApi`] if the API key is unknown, or another [`WireError`] if a field is malformed.
     pub fn decode(r: &mut Reader<'a>) -> Result<Self, WireError> {
         let key = r.i16()?;
         let api_version = r.i16()?;
@@ -68,7 +71,7 @@ impl<'a> RequestHeader<'a> {
     }
 }
 
-/// Writes the header of a response.
+/// Encodes a response header in the header version that `api_key` and `api_version` require.
 pub fn encode_response_header(w: &mut Writer, api_key: ApiKey, api_version: i16, correlation_id: i32) {
     w.i32(correlation_id);
     w.set_form(Form::of(api_key.response_header_version(api_version), 1));
@@ -76,10 +79,10 @@ pub fn encode_response_header(w: &mut Writer, api_key: ApiKey, api_version: i16,
     w.set_form(Form::Plain);
 }
 
-/// Reads the header of a response to a request that we sent: its correlation id. Leaves `r` at the body.
+/// Decodes a response header, returns its correlation ID and leaves `r` at the start of the body.
 ///
 /// # Errors
-/// As the fields.
+/// A [`WireError`] if the header is truncated or malformed.
 pub fn decode_response_header(r: &mut Reader<'_>, api_key: ApiKey, api_version: i16) -> Result<i32, WireError> {
     let correlation_id = r.i32()?;
     r.set_form(Form::of(api_key.response_header_version(api_version), 1));
@@ -88,10 +91,10 @@ pub fn decode_response_header(r: &mut Reader<'_>, api_key: ApiKey, api_version: 
     Ok(correlation_id)
 }
 
-/// A whole request frame: length, header, body.
+/// Encodes a complete request frame: length prefix, header and body.
 ///
 /// # Errors
-/// As `Encode::encode`, and `TooLarge` for a frame of 2 GiB or more.
+/// [`WireError::TooLarge`] if the frame is 2 GiB or larger, or any error from [`Encode::encode`].
 pub fn encode_request<T: Encode>(header: &RequestHeader<'_>, body: &T) -> Result<Bytes, WireError> {
     framed(|w| {
         header.encode(w)?;
@@ -99,10 +102,10 @@ pub fn encode_request<T: Encode>(header: &RequestHeader<'_>, body: &T) -> Result
     })
 }
 
-/// A whole response frame: length, header, body.
+/// Encodes a complete response frame: length prefix, header and body.
 ///
 /// # Errors
-/// As `encode_request`.
+/// [`WireError::TooLarge`] if the frame is 2 GiB or larger, or any error from [`Encode::encode`].
 pub fn encode_response<T: Encode>(
     api_key: ApiKey,
     api_version: i16,
@@ -145,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn header_version_follows_the_request() {
+    fn header_version_depends_on_api_version() {
         assert_eq!(round_trip(&NONE), 4 + 8 + 2 + 4);
         assert_eq!(round_trip(&RequestHeader { api_version: 9, ..NONE }), 4 + 8 + 2 + 1 + 4);
         assert_eq!(
@@ -156,13 +159,13 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_version_of_api_versions_still_has_a_readable_header() {
+    fn header_of_unknown_api_versions_version_is_readable() {
         let header = RequestHeader { api_key: ApiKey::ApiVersions, api_version: 99, ..NONE };
         assert_eq!(round_trip(&header), 4 + 8 + 2 + 1 + 4);
     }
 
     #[test]
-    fn response_to_api_versions_has_the_old_header() {
+    fn api_versions_response_uses_header_v0() {
         for version in 0..=4 {
             assert_eq!(encode_response(ApiKey::ApiVersions, version, 7, &5i32).unwrap().len(), 12);
         }
@@ -175,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_id_that_is_no_utf8_is_read_and_stays_a_string_of_the_wire() {
+    fn invalid_utf8_client_id_is_replaced_and_truncated() {
         let id_of = |id: &[u8]| {
             let len = i16::try_from(id.len()).unwrap();
             let frame = Bytes::from([&[0_u8, 3, 0, 1, 0, 0, 0, 7], &len.to_be_bytes()[..], id].concat());
@@ -189,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_is_named() {
+    fn unknown_api_key_is_reported() {
         let frame = Bytes::from_static(&[0x03, 0xe8, 0, 0, 0, 0, 0, 0]);
         assert_eq!(RequestHeader::decode(&mut Reader::new(&frame)), Err(WireError::UnknownApi(1000)));
     }

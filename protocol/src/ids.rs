@@ -1,9 +1,7 @@
-//! Numbers with a meaning, each a type of its own.
+//! Newtypes for offsets, epochs and IDs.
 //!
-//! Two swapped `i64` compile; an `Offset` where a `BrokerEpoch` belongs does not. The wire's -1 ("none") is turned
-//! into `Option` by the `from_wire` constructors, here and nowhere else.
-//!
-//! Invariant: a value of these types is never negative.
+//! Distinct types make it a compile error to pass, for example, an `Offset` as a `BrokerEpoch`. Their values are never
+//! negative. The protocol's -1 sentinel is converted to `None` by the `from_wire` constructors and nowhere else.
 
 use std::fmt;
 
@@ -14,29 +12,32 @@ macro_rules! number {
         pub struct $name($inner);
 
         impl $name {
-            /// The smallest value, 0.
+            /// The smallest valid value.
             pub const ZERO: Self = Self(0);
 
-            /// Wraps a number that is known not to be negative; panics otherwise (our own mistake, not a client's).
+            /// Wraps a value that is known to be non-negative. Use `from_wire` for untrusted input.
+            ///
+            /// # Panics
+            /// If `value` is negative.
             #[must_use]
             pub const fn new(value: $inner) -> Self {
                 assert!(value >= 0, concat!(stringify!($name), " must not be negative"));
                 Self(value)
             }
 
-            /// Reads a wire field: any negative value is `None`.
+            /// Converts a protocol field, mapping any negative value to `None`.
             #[must_use]
             pub const fn from_wire(value: $inner) -> Option<Self> {
                 if value < 0 { None } else { Some(Self(value)) }
             }
 
-            /// Writes a wire field: `None` is -1.
+            /// Converts to a protocol field, mapping `None` to -1.
             #[must_use]
             pub fn to_wire(value: Option<Self>) -> $inner {
                 value.map_or(-1, |v| v.0)
             }
 
-            /// The plain number.
+            /// Returns the underlying integer.
             #[must_use]
             pub const fn get(self) -> $inner {
                 self.0
@@ -58,70 +59,70 @@ macro_rules! number {
 }
 
 number!(
-    /// A place in a partition's log: the number of the record that stands there.
+    /// The logical position of a record in a partition's log.
     Offset(i64)
 );
 number!(
-    /// How far one offset lies behind another.
+    /// The distance between two offsets.
     OffsetDelta(i64)
 );
 number!(
-    /// Which leadership of a partition wrote a batch. Grows only in the controller log.
+    /// Identifies one term of a partition's leader. Only the controller increments it.
     LeaderEpoch(i32)
 );
 number!(
-    /// Version of a partition's record (leader, ISR) in the controller log.
+    /// The version of a partition's metadata, such as its leader and ISR, in the controller log.
     PartitionEpoch(i32)
 );
 number!(
-    /// Number of a partition inside its topic.
+    /// The index of a partition within its topic.
     PartitionIndex(i32)
 );
 number!(
-    /// `node.id` of a broker or controller.
+    /// The `node.id` of a broker or controller.
     BrokerId(i32)
 );
 number!(
-    /// Log index of a broker's registration: one value per broker process.
+    /// The controller log index of a broker's registration. Each broker process gets a new epoch.
     BrokerEpoch(i64)
 );
 number!(
-    /// Which activation of a controller made a decision.
+    /// Identifies one term of the active controller.
     ControllerEpoch(i32)
 );
 number!(
-    /// Identity of an idempotent producer.
+    /// The ID of an idempotent producer.
     ProducerId(i64)
 );
 number!(
-    /// Which incarnation of a producer wrote a batch.
+    /// Distinguishes successive instances of a producer that share a producer ID.
     ProducerEpoch(i16)
 );
 number!(
-    /// Index of an entry in the controller log.
+    /// The index of an entry in the controller log.
     MetadataIndex(i64)
 );
 
 impl Offset {
-    /// The offset `delta` records further on. Panics on overflow.
+    /// Returns the offset plus `delta`. Panics on overflow.
     #[must_use]
     pub fn advance(self, delta: OffsetDelta) -> Self {
-        Self(self.0.checked_add(delta.0).expect("offsets stay below 2^63"))
+        Self(self.0.checked_add(delta.0).expect("offset overflow"))
     }
 
-    /// The next offset.
+    /// Returns the offset plus one. Panics on overflow.
     #[must_use]
     pub fn next(self) -> Self {
         self.advance(OffsetDelta(1))
     }
 
-    /// The offset before this one; `None` at the first.
+    /// Returns the offset minus one, or `None` for offset 0.
     #[must_use]
     pub fn previous(self) -> Option<Self> {
         Self::from_wire(self.0 - 1)
     }
 
-    /// Distance from `earlier` to `self`; `None` if `earlier` lies behind `self`.
+    /// Returns `self - earlier`, or `None` if `earlier` is greater than `self`.
     #[must_use]
     pub fn since(self, earlier: Self) -> Option<OffsetDelta> {
         OffsetDelta::from_wire(self.0.checked_sub(earlier.0)?)
@@ -129,56 +130,56 @@ impl Offset {
 }
 
 impl LeaderEpoch {
-    /// The epoch after this one. Panics on overflow.
+    /// Returns the next epoch. Panics on overflow.
     #[must_use]
     pub fn next(self) -> Self {
-        Self(self.0.checked_add(1).expect("leader epochs stay below 2^31"))
+        Self(self.0.checked_add(1).expect("leader epoch overflow"))
     }
 }
 
 impl PartitionEpoch {
-    /// The epoch after this one. Panics on overflow.
+    /// Returns the next epoch. Panics on overflow.
     #[must_use]
     pub fn next(self) -> Self {
-        Self(self.0.checked_add(1).expect("partition epochs stay below 2^31"))
+        Self(self.0.checked_add(1).expect("partition epoch overflow"))
     }
 }
 
 impl PartitionIndex {
-    /// The number as an index into a list of partitions.
+    /// Returns the partition index as a `usize`, for indexing a list of partitions.
     #[must_use]
     pub fn index(self) -> usize {
         usize::try_from(self.0).expect("a partition index is not negative")
     }
 }
 
-/// A 128-bit identifier as Kafka writes it: 16 bytes, shown in URL-safe base64 without padding.
+/// A 128-bit identifier. As in Kafka, its text form is URL-safe base64 without padding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Uuid([u8; 16]);
 
 impl Uuid {
-    /// All zero: "no id" on the wire.
+    /// The all-zero UUID, which the protocol uses to mean "no ID".
     pub const ZERO: Self = Self([0; 16]);
 
-    /// From its 16 bytes.
+    /// Creates a UUID from its wire representation.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// Its 16 bytes.
+    /// Returns the wire representation.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }
 
-    /// Whether this is the wire's "no id".
+    /// Returns `true` if this is [`Self::ZERO`].
     #[must_use]
     pub fn is_zero(&self) -> bool {
         self.0 == [0; 16]
     }
 
-    /// Reads the 22-character text form; `None` if it is anything else.
+    /// Parses the 22-character base64 form, or returns `None` if `text` is invalid.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut bits: u32 = 0;
@@ -227,15 +228,15 @@ impl fmt::Debug for Uuid {
     }
 }
 
-/// Identity of a topic: survives its name.
+/// The unique ID of a topic. A topic that is recreated with the same name gets a new ID.
 pub type TopicId = Uuid;
 
-/// One partition of one topic, by identity: the key of every map of partitions.
+/// Identifies a partition by topic ID and partition index. All partition maps use it as their key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PartitionKey {
-    /// Its topic.
+    /// The ID of the topic that the partition belongs to.
     pub topic_id: TopicId,
-    /// Its number in the topic.
+    /// The index of the partition within the topic.
     pub partition: PartitionIndex,
 }
 
@@ -250,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uuid_text_form_is_kafkas() {
+    fn uuid_text_form_matches_kafka() {
         let id = Uuid::from_bytes([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
         assert_eq!(id.to_string(), "AAECAwQFBgcICQoLDA0ODw");
         assert_eq!(Uuid::parse(&id.to_string()), Some(id));

@@ -1,9 +1,13 @@
-//! Kafka's wire: ids, codec, messages, record batches. No I/O.
+//! The Kafka wire protocol and record batch format. This crate performs no I/O.
 //!
-//! Reading order: `ids` (the numbers), `codec` (how fields are written), `header` (what precedes a message), `api`
-//! (which requests and errors there are), `messages` (one file per request, generated from `schema/`), `list_offsets` (its
-//! special timestamps); then the hot path, written by hand: `batch` (record batches), `produce_view`, `fetch_view`,
-//! `fetch_response`.
+//! - [`ids`] defines typed offsets, epochs and IDs.
+//! - [`codec`] encodes and decodes fields, and [`header`] adds message headers and framing.
+//! - [`api`] lists the API keys and error codes.
+//! - [`messages`] has one module per API, generated from `schema/`. [`list_offsets`] defines the special timestamps of
+//!   ListOffsets.
+//! - [`batch`] validates, builds and scans record batches.
+//! - [`produce_view`], [`fetch_view`] and [`fetch_response`] are hand-written, zero-copy replacements for the generated
+//!   Produce and Fetch types on the hot path. They share [`topic_ref`].
 
 pub mod api;
 pub mod batch;

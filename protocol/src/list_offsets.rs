@@ -1,14 +1,14 @@
-//! What ListOffsets is asked for in the place of a time. Source: kafka-apis (docs/SOURCES.md).
+//! Special timestamp values in ListOffsets requests. Source: kafka-apis (docs/SOURCES.md).
 
-/// Behind what consumers may read; for a replica the end of the log.
+/// Requests the offset after the last record visible to consumers, or the log end offset if the sender is a replica.
 pub const LATEST: i64 = -1;
-/// Where the log begins.
+/// Requests the log start offset.
 pub const EARLIEST: i64 = -2;
-/// The first record with the largest timestamp.
+/// Requests the offset of the first record that has the largest timestamp.
 pub const LARGEST: i64 = -3;
-/// Where the log begins on its leader's disk.
+/// Requests the local log start offset, which is the first offset on the leader's disk.
 pub const EARLIEST_LOCAL: i64 = -4;
-/// The last record of the slow store.
+/// Requests the offset of the last record in tiered storage.
 pub const LATEST_TIERED: i64 = -5;
-/// The first record that is not copied there yet.
+/// Requests the first offset that has not been uploaded to tiered storage yet.
 pub const EARLIEST_PENDING_UPLOAD: i64 = -6;

@@ -1,15 +1,15 @@
-//! A Produce request, versions 3 to 13, as places in its frame.
+//! A zero-copy view of a Produce request (versions 3 to 13).
 //!
 //! ```text
 //! transactional_id nullable string · acks i16 · timeout_ms i32 · topics [
-//!   name string (3..=12) or topic_id uuid (13) · partitions [ index i32 · records nullable bytes · tags ] · tags ] · tags
+//!   name string (3..=12) or topic_id uuid (13)
+//!   · partitions [ index i32 · records nullable bytes · tags ] · tags ] · tags
 //! ```
-//! Compact and tagged from version 9. Versions 0 to 2 are listed for old clients but refused here.
+//! Versions 9 and later are flexible. Versions 0 to 2 are advertised for compatibility with old clients but are
+//! rejected here.
 //!
-//! Path: from the connection's frame to the owner shards; the first step of a produced batch. Pure.
-//!
-//! Cost: none per partition but 16 bytes in a list; records are neither read nor copied. A view keeps its frame alive until
-//! it is cleared, and can be filled again.
+//! The view stores 16 bytes per partition and neither reads nor copies the records. It keeps the frame alive until it
+//! is cleared.
 
 use std::ops::RangeInclusive;
 
@@ -18,24 +18,24 @@ use bytes::Bytes;
 use crate::codec::{Form, Reader, WireError};
 use crate::topic_ref::{Span, TopicEntry, TopicForm, TopicRef, check_partitions, empty, nullable_span};
 
-/// Versions this view reads.
+/// The Produce versions that the view can decode.
 pub const PRODUCE_VERSIONS: RangeInclusive<i16> = 3..=13;
 const COMPACT_FROM: i16 = 9;
 const TOPIC_ID_FROM: i16 = 13;
 
-/// Which replicas must hold a batch before it is acknowledged.
+/// Specifies which replicas must have a batch before the broker acknowledges it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Acks {
-    /// 0: none; there is no response.
+    /// `acks=0`: the broker sends no response.
     None,
-    /// 1: the leader.
+    /// `acks=1`: the leader must have appended the batch.
     Leader,
-    /// -1: all in sync.
+    /// `acks=all` (-1): all in-sync replicas must have the batch.
     All,
 }
 
 impl Acks {
-    /// From the wire; `None` is INVALID_REQUIRED_ACKS.
+    /// Converts the `acks` field. Returns `None` for an invalid value, which is reported as `INVALID_REQUIRED_ACKS`.
     #[must_use]
     pub const fn from_wire(value: i16) -> Option<Self> {
         match value {
@@ -47,7 +47,7 @@ impl Acks {
     }
 }
 
-/// See the module.
+/// A decoded Produce request that refers to its frame. A view can be reused for successive requests.
 #[derive(Debug, Default)]
 pub struct ProduceView {
     frame: Bytes,
@@ -65,14 +65,14 @@ struct PartitionEntry {
     records: Option<Span>,
 }
 
-/// One topic of the request.
+/// A topic in a Produce request.
 #[derive(Clone, Copy, Debug)]
 pub struct ProduceTopic<'a> {
     view: &'a ProduceView,
     entry: &'a TopicEntry,
 }
 
-/// One partition of the request.
+/// A partition in a Produce request, with its records.
 #[derive(Clone, Copy, Debug)]
 pub struct ProducePartition<'a> {
     frame: &'a Bytes,
@@ -80,18 +80,20 @@ pub struct ProducePartition<'a> {
 }
 
 impl ProduceView {
-    /// A view of nothing.
+    /// Creates an empty view.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Reads the request whose body starts at byte `body_at` of `frame`. What the view held before is dropped; after an
-    /// error it holds nothing. Bytes behind the last field are no error, as in Kafka: see [`Self::trailing`].
+    /// Decodes the request whose body starts at byte `body_at` of `frame`, replacing the contents of the view. The view
+    /// is empty after an error. As in Kafka, trailing bytes are allowed (see [`Self::trailing`]).
     ///
     /// # Errors
-    /// `Version` outside [`PRODUCE_VERSIONS`]; else as the fields, `TooLarge` for more partitions than
-    /// [`PARTITIONS_MAX`](crate::topic_ref::PARTITIONS_MAX).
+    /// - [`WireError::Version`] if `version` is outside [`PRODUCE_VERSIONS`].
+    /// - [`WireError::TooLarge`] if there are more than [`PARTITIONS_MAX`](crate::topic_ref::PARTITIONS_MAX)
+    ///   partitions.
+    /// - Another [`WireError`] if a field is malformed.
     pub fn decode(&mut self, frame: &Bytes, body_at: usize, version: i16) -> Result<(), WireError> {
         self.clear();
         let result = self.fill(frame, body_at, version);
@@ -102,13 +104,13 @@ impl ProduceView {
         result
     }
 
-    /// Bytes behind the last field: they mean nothing to us.
+    /// Returns the number of ignored bytes after the last field.
     #[must_use]
     pub fn trailing(&self) -> usize {
         self.trailing
     }
 
-    /// Lets the frame go. The lists keep their memory for the next request.
+    /// Releases the frame. The lists keep their capacity for the next request.
     pub fn clear(&mut self) {
         self.frame = Bytes::new();
         self.trailing = 0;
@@ -128,7 +130,7 @@ impl ProduceView {
         self.transactional_id = nullable_span(r)?;
         self.acks = r.i16()?;
         self.timeout_ms = r.i32()?;
-        // A topic takes at least its name's length (or id) and its count.
+        // A topic takes at least two bytes, for the name length (or ID) and the partition count.
         for _ in 0..r.count(2)? {
             self.topic(r, topic_form)?;
         }
@@ -140,7 +142,7 @@ impl ProduceView {
     fn topic(&mut self, r: &mut Reader<'_>, form: TopicForm) -> Result<(), WireError> {
         let mut topic = TopicEntry::read(r, form)?;
         let first = self.partitions.len();
-        // A partition takes at least its index and its length.
+        // A partition takes at least five bytes, for the index and the length of the records.
         let count = r.count(5)?;
         check_partitions(first + count)?;
         for _ in 0..count {
@@ -162,44 +164,44 @@ impl ProduceView {
         Ok(())
     }
 
-    /// Which replicas must hold the batches; `None` is INVALID_REQUIRED_ACKS.
+    /// Returns the required acknowledgements, or `None` for an invalid value (`INVALID_REQUIRED_ACKS`).
     #[must_use]
     pub fn acks(&self) -> Option<Acks> {
         Acks::from_wire(self.acks)
     }
 
-    /// How long to wait for them, in ms.
+    /// Returns the maximum time in milliseconds to wait for the acknowledgements.
     #[must_use]
     pub fn timeout_ms(&self) -> i32 {
         self.timeout_ms
     }
 
-    /// The producer's transaction, if it has one.
+    /// Returns the transactional ID, or `None` if the producer is not transactional.
     #[must_use]
     pub fn transactional_id(&self) -> Option<&str> {
         self.transactional_id.map(|span| span.text(&self.frame))
     }
 
-    /// Partitions of all topics.
+    /// Returns the total number of partitions across all topics.
     #[must_use]
     pub fn partition_count(&self) -> usize {
         self.partitions.len()
     }
 
-    /// The topics in the order of the request, in which the response names them too.
+    /// Iterates over the topics in request order. The response lists them in the same order.
     pub fn topics(&self) -> impl ExactSizeIterator<Item = ProduceTopic<'_>> {
         self.topics.iter().map(|entry| ProduceTopic { view: self, entry })
     }
 }
 
 impl<'a> ProduceTopic<'a> {
-    /// Its name or id.
+    /// Returns the topic name or ID, depending on the request version.
     #[must_use]
     pub fn topic(&self) -> TopicRef<'a> {
         self.entry.topic(&self.view.frame)
     }
 
-    /// Its partitions in the order of the request.
+    /// Iterates over the partitions in request order.
     pub fn partitions(&self) -> impl ExactSizeIterator<Item = ProducePartition<'a>> + use<'a> {
         let view = self.view;
         view.partitions[self.entry.partitions.clone()]
@@ -209,19 +211,19 @@ impl<'a> ProduceTopic<'a> {
 }
 
 impl<'a> ProducePartition<'a> {
-    /// Its number as sent; may be negative, which is an unknown partition.
+    /// Returns the partition index as sent. A negative index is treated as an unknown partition.
     #[must_use]
     pub fn index(&self) -> i32 {
         self.entry.index
     }
 
-    /// The records field, a slice that keeps the frame alive; a null field is an empty one.
+    /// Returns the `records` field as a slice that keeps the frame alive. A null field is returned as empty.
     #[must_use]
     pub fn records(&self) -> Bytes {
         self.entry.records.map_or_else(Bytes::new, |span| span.slice(self.frame))
     }
 
-    /// The records field, borrowed.
+    /// Borrows the `records` field. A null field is returned as empty.
     #[must_use]
     pub fn records_bytes(&self) -> &'a [u8] {
         self.entry.records.map_or(&[], |span| &self.frame[span.range()])

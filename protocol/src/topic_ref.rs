@@ -1,6 +1,6 @@
-//! A topic as Produce and Fetch call it: by name in old versions, by id in new ones.
+//! Topic references in Produce and Fetch, which use names in older versions and IDs in newer ones.
 //!
-//! Shared by the borrowed views of both requests and by the writer of Fetch responses. Pure.
+//! This module also contains the helpers that the Produce and Fetch request views share.
 
 use std::ops::Range;
 
@@ -9,23 +9,23 @@ use bytes::Bytes;
 use crate::codec::{Reader, WireError};
 use crate::ids::TopicId;
 
-/// Name or id of a topic, borrowed.
+/// A borrowed topic name or a topic ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum TopicRef<'a> {
-    /// By name.
+    /// The topic name, used before version 13 of Produce and Fetch.
     Name(&'a str),
-    /// By id.
+    /// The topic ID, used from version 13 of Produce and Fetch.
     Id(TopicId),
 }
 
-/// How one version of a request calls topics.
+/// Specifies whether a request version identifies topics by name or by ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TopicForm {
     Name,
     Id,
 }
 
-/// A range of a frame. Frames are below 2 GiB, so half the size of a `Range<usize>` is enough.
+/// A byte range in a frame. Frames are smaller than 2 GiB, so 32-bit positions suffice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Span {
     start: u32,
@@ -33,7 +33,7 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    /// The `len` bytes in front of the reader's position.
+    /// Returns the span of the last `len` bytes that `r` consumed.
     pub(crate) fn behind(r: &Reader<'_>, len: usize) -> Result<Self, WireError> {
         let end = u32::try_from(r.position()).map_err(|_| WireError::TooLarge(r.position()))?;
         let len = u32::try_from(len).map_err(|_| WireError::TooLarge(len))?;
@@ -49,13 +49,13 @@ impl Span {
         frame.slice(self.range())
     }
 
-    /// The text of a span that was read as a string.
+    /// Returns the text of a span that was validated as a string.
     pub(crate) fn text(self, frame: &Bytes) -> &str {
-        std::str::from_utf8(&frame[self.range()]).expect("the reader checked that it is UTF-8")
+        std::str::from_utf8(&frame[self.range()]).expect("the reader validated the string as UTF-8")
     }
 }
 
-/// A string's place in the frame, or null.
+/// Reads a nullable string and returns its position in the frame.
 pub(crate) fn nullable_span(r: &mut Reader<'_>) -> Result<Option<Span>, WireError> {
     match r.nullable_str()? {
         None => Ok(None),
@@ -63,11 +63,11 @@ pub(crate) fn nullable_span(r: &mut Reader<'_>) -> Result<Option<Span>, WireErro
     }
 }
 
-/// One topic of a view: what it is called, and which of the flat list of partitions are its own.
+/// A topic in a request view, with the range that it occupies in the view's flat list of partitions.
 #[derive(Clone, Debug)]
 pub(crate) struct TopicEntry {
     name: TopicName,
-    /// In the view's list of partitions.
+    /// The index range of the topic's entries in the view's list of partitions.
     pub(crate) partitions: Range<usize>,
 }
 
@@ -78,7 +78,7 @@ enum TopicName {
 }
 
 impl TopicEntry {
-    /// Reads what the topic is called; its partitions are set once they are read.
+    /// Reads the topic name or ID. The caller sets `partitions` after reading them.
     pub(crate) fn read(r: &mut Reader<'_>, form: TopicForm) -> Result<Self, WireError> {
         let name = match form {
             TopicForm::Name => TopicName::Span(nullable_span(r)?.ok_or(WireError::Null)?),
@@ -95,20 +95,22 @@ impl TopicEntry {
     }
 }
 
-/// Partitions one request may name. Kafka's brokers carry a few thousand each; the bound keeps a frame of 100 MiB full
-/// of six-byte partitions from becoming a gigabyte of entries. More is refused as malformed.
+/// The maximum number of partitions in one request. Larger requests are rejected as malformed.
+///
+/// A Kafka broker typically hosts a few thousand partitions. Without this limit, a 100 MiB frame of six-byte partition
+/// entries could expand to a gigabyte in memory.
 pub const PARTITIONS_MAX: usize = 1 << 18;
 
-/// Entries a view keeps room for between two requests of one connection.
+/// The list capacity that a view retains between requests on a connection.
 const ENTRIES_KEPT: usize = 1024;
 
-/// Empties a view's list, and gives memory back that only an unusual request needed.
+/// Clears a list and releases any capacity above [`RETAINED_CAPACITY`].
 pub(crate) fn empty<T>(list: &mut Vec<T>) {
     list.clear();
     list.shrink_to(ENTRIES_KEPT);
 }
 
-/// Checks a list's new length against [`PARTITIONS_MAX`].
+/// Fails if `count` exceeds [`PARTITIONS_MAX`].
 pub(crate) fn check_partitions(count: usize) -> Result<(), WireError> {
     if count > PARTITIONS_MAX { Err(WireError::TooLarge(count)) } else { Ok(()) }
 }

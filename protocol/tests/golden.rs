@@ -1,4 +1,4 @@
-//! Bytes of the messages that nobody else can judge: our own request and our own tagged fields in Kafka's.
+//! Golden bytes for Sakia-specific messages and tagged fields, which no other implementation can verify.
 
 use bytes::Bytes;
 use sakia_protocol::codec::{Decode, Encode, decode_exact, encode_to_bytes};
@@ -12,12 +12,12 @@ fn is_written_as<T: Encode + Decode + PartialEq + std::fmt::Debug>(value: &T, ve
     assert_eq!(encode_to_bytes(value, version).as_ref(), Ok(&golden));
     assert_eq!(decode_exact::<T>(&golden, version).as_ref(), Ok(value));
     for cut in 0..golden.len() {
-        assert!(decode_exact::<T>(&golden.slice(..cut), version).is_err(), "cut at {cut}");
+        assert!(decode_exact::<T>(&golden.slice(..cut), version).is_err(), "truncated to {cut}");
     }
 }
 
 #[test]
-fn metadata_stream() {
+fn metadata_stream_matches_golden_bytes() {
     let request = MetadataStreamRequest { broker_id: 1, broker_epoch: 2, from_index: 3, max_wait_ms: 500 };
     is_written_as(
         &request,
@@ -66,7 +66,7 @@ fn boot_id_is_tagged_field_23041_of_broker_registration() {
 }
 
 #[test]
-fn references_are_tagged_field_23040_of_fetch_from_version_17_on() {
+fn sakia_wal_is_tagged_field_23040_of_fetch_from_version_17() {
     let request = FetchRequest { sakia_wal: Some(Bytes::from_static(b"w")), ..FetchRequest::default() };
     let fields: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
     is_written_as(&request, 17, &[fields, &[1, 1, 1], &[1, 0x80, 0xb4, 1, 2, 2, b'w']]);

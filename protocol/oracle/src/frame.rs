@@ -1,7 +1,8 @@
-//! Random messages, written byte by byte as a table describes them. Pure.
+//! Generates random encoded messages directly from the schema.
 //!
-//! Invariant: a canonical message is the only encoding of its value (no tagged field holds its default), so whoever reads
-//! and writes it must give the same bytes. A loose one also states defaults; two readers must agree on what is left.
+//! In a canonical message no tagged field has its default value. It is therefore the only encoding of its contents, and
+//! decoding and re-encoding it must reproduce the same bytes. A loose message may encode defaults explicitly, and two
+//! implementations must then agree on the re-encoded result.
 
 use bytes::Bytes;
 use sakia_codegen::schema::{Api, Field, Fixed, Struct, Type};
@@ -9,16 +10,16 @@ use sakia_codegen::schema::{Api, Field, Fixed, Struct, Type};
 use crate::Side;
 use crate::random::Random;
 
-/// Whether tagged fields may state their default.
+/// Specifies whether tagged fields may be encoded with their default value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tags {
-    /// They never do.
+    /// Tagged fields with the default value are always omitted.
     Canonical,
-    /// They do about every third time.
+    /// About one in three tagged fields is encoded with its default value.
     Loose,
 }
 
-/// A random message of `api` in `version`, without header.
+/// Generates a random request or response body for `version` of `api`.
 pub fn message(api: &Api, side: Side, version: i16, tags: Tags, random: &mut Random) -> Bytes {
     let part = match side {
         Side::Request => api.request(),
@@ -121,14 +122,14 @@ impl Builder<'_> {
     fn string_length(&self, len: usize, out: &mut Vec<u8>) {
         match self.compact() {
             true => self.length(len, out),
-            false => out.extend(i16::try_from(len).expect("strings here are short").to_be_bytes()),
+            false => out.extend(i16::try_from(len).expect("generated strings are short").to_be_bytes()),
         }
     }
 
     fn length(&self, len: usize, out: &mut Vec<u8>) {
         match self.compact() {
             true => uvarint(len + 1, out),
-            false => out.extend(i32::try_from(len).expect("lists here are short").to_be_bytes()),
+            false => out.extend(i32::try_from(len).expect("generated arrays are short").to_be_bytes()),
         }
     }
 
@@ -148,7 +149,7 @@ impl Builder<'_> {
             } else {
                 continue;
             }
-            chosen.push((field.tag.expect("only tagged fields come here"), value));
+            chosen.push((field.tag.expect("field must be tagged"), value));
         }
         uvarint(chosen.len(), out);
         for (tag, value) in chosen {
@@ -158,14 +159,14 @@ impl Builder<'_> {
         }
     }
 
-    /// The default of a field, as Kafka would write it if it were not tagged.
+    /// Writes the default value of `field` as Kafka would encode it if the field were not tagged.
     fn default(&self, field: &Field, out: &mut Vec<u8>) {
         match &field.kind {
             kind if self.may_be_null(field) => self.null(kind, out),
             Type::Fixed(fixed) => match field.default.as_deref() {
                 Some("true") => out.push(1),
                 value => {
-                    let number: i64 = value.map_or(0, |value| value.parse().expect("a default is a number"));
+                    let number: i64 = value.map_or(0, |value| value.parse().expect("default value must be an integer"));
                     let bytes = i128::from(number).to_be_bytes();
                     out.extend(&bytes[bytes.len() - fixed.size()..]);
                 }
@@ -185,7 +186,7 @@ impl Builder<'_> {
 
 fn uvarint(mut value: usize, out: &mut Vec<u8>) {
     while value >= 0x80 {
-        out.push(u8::try_from(value & 0x7f).expect("seven bits fit a byte") | 0x80);
+        out.push(u8::try_from(value & 0x7f).expect("seven bits fit in a u8") | 0x80);
         value >>= 7;
     }
     out.push(u8::try_from(value).expect("checked above"));

@@ -1,23 +1,24 @@
-//! Judges the message types of `sakia-protocol` from outside; only tests use it.
+//! Test support for checking the message types of `sakia-protocol` against an independent implementation.
 //!
-//! `frame` writes random messages straight from the tables, sharing no code with the generated types. The tests pass
-//! them through ours and through `kafka-protocol` (which was made from Kafka's own definitions) and compare bytes, and
-//! damage them to see that ours refuses without harm. All randomness comes from a seed.
+//! [`frame`] generates random messages directly from the schema and shares no code with the generated types. The
+//! differential tests re-encode these messages with Sakia's types and with the `kafka-protocol` crate, which is
+//! generated from Kafka's own definitions, and compare the bytes. The fuzz tests corrupt them and check that decoding
+//! fails safely. All randomness is seeded.
 
 pub mod frame;
 pub mod ours;
 pub mod random;
 
-/// Request or response.
+/// Selects the request or the response of an API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Side {
-    /// What a client sends.
+    /// The message that the client sends.
     Request,
-    /// What comes back.
+    /// The message that the broker returns.
     Response,
 }
 
 impl Side {
-    /// Both.
+    /// Both sides, for iteration.
     pub const BOTH: [Self; 2] = [Self::Request, Self::Response];
 }

@@ -1,4 +1,4 @@
-//! Reads and writes any message by number, through the generated types.
+//! Decodes and re-encodes any message with Sakia's generated types, selected by API key.
 
 use bytes::Bytes;
 use sakia_protocol::api::{ApiKey, Request};
@@ -6,10 +6,10 @@ use sakia_protocol::codec::{Decode, Encode, WireError, decode_exact, encode_to_b
 
 use crate::Side;
 
-/// Reads a message and writes it again.
+/// Decodes `frame` and encodes the result again.
 ///
 /// # Errors
-/// That of the reader or the writer, and `UnknownApi` for a key without a table.
+/// [`WireError::UnknownApi`] if `key` has no schema, or any error from decoding or encoding.
 pub fn rewrite(key: ApiKey, side: Side, version: i16, frame: &Bytes) -> Result<Bytes, WireError> {
     macro_rules! by_key {
         ($($api:ident $module:ident $versions:expr, $flexible:expr, $request:ident $response:ident;)*) => {

@@ -1,4 +1,4 @@
-//! Our messages and those of `kafka-protocol` are the same bytes, for every request and response in every version.
+//! Checks that Sakia and the `kafka-protocol` crate encode every version of every request and response identically.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -16,7 +16,7 @@ use sakia_protocol_oracle::{Side, ours};
 const SEED: u64 = 0x5a61_6b69;
 const MESSAGES_PER_VERSION: usize = 200;
 
-/// What `kafka-protocol` does not know: versions that were not final in Kafka 4.1, and our own keys.
+/// The versions that `kafka-protocol` does not support: those not final in Kafka 4.1, and Sakia-specific APIs.
 const BEYOND_THEM: [(ApiKey, i16); 7] = [
     (ApiKey::ListOffsets, 11),
     (ApiKey::OffsetCommit, 10),
@@ -28,7 +28,7 @@ const BEYOND_THEM: [(ApiKey, i16); 7] = [
 ];
 
 fn theirs(key: i16, side: Side, version: i16, frame: &Bytes) -> Result<Bytes, String> {
-    let key = TheirKey::try_from(key).expect("a shared key");
+    let key = TheirKey::try_from(key).expect("kafka-protocol must know the API key");
     let mut rest = frame.clone();
     let mut out = BytesMut::new();
     match side {
@@ -36,13 +36,13 @@ fn theirs(key: i16, side: Side, version: i16, frame: &Bytes) -> Result<Bytes, St
         Side::Response => ResponseKind::decode(key, &mut rest, version).and_then(|kind| kind.encode(&mut out, version)),
     }
     .map_err(|error| format!("{error:#}"))?;
-    if rest.is_empty() { Ok(out.freeze()) } else { Err(format!("{} bytes are left", rest.len())) }
+    if rest.is_empty() { Ok(out.freeze()) } else { Err(format!("{} trailing bytes", rest.len())) }
 }
 
 fn each_message(tags: Tags, mut judge: impl FnMut(&Api, ApiKey, Side, i16, &Bytes)) {
     let mut random = Random::new(SEED);
-    for api in sakia_codegen::read_tables().expect("the tables are checked in") {
-        let key = ApiKey::from_wire(api.key).expect("every table has its key");
+    for api in sakia_codegen::read_tables().expect("schema files must be valid") {
+        let key = ApiKey::from_wire(api.key).expect("schema must have a known API key");
         assert_eq!(key.name(), api.name);
         for version in api.versions.first..=api.versions.last {
             for side in Side::BOTH {
@@ -55,7 +55,7 @@ fn each_message(tags: Tags, mut judge: impl FnMut(&Api, ApiKey, Side, i16, &Byte
     }
 }
 
-/// Fails with every kind of message on which two readers differ.
+/// Collects one mismatch per message type and version, and fails the test when dropped if there are any.
 #[derive(Default)]
 struct Differences(BTreeMap<String, String>);
 
@@ -73,12 +73,12 @@ impl Drop for Differences {
         for (message, difference) in &self.0 {
             eprintln!("{message}:\n  {difference}");
         }
-        assert!(self.0.is_empty(), "{} kinds of messages differ", self.0.len());
+        assert!(self.0.is_empty(), "{} message versions differ", self.0.len());
     }
 }
 
 #[test]
-fn ours_come_back_byte_for_byte() {
+fn generated_types_round_trip_canonical_messages() {
     let mut differences = Differences::default();
     each_message(Tags::Canonical, |api, key, side, version, frame| {
         differences.note(api, side, version, &ours::rewrite(key, side, version, frame), &Ok(frame.clone()));
@@ -86,7 +86,7 @@ fn ours_come_back_byte_for_byte() {
 }
 
 #[test]
-fn theirs_are_the_same_bytes() {
+fn reference_crate_round_trips_canonical_messages() {
     let mut differences = Differences::default();
     each_message(Tags::Canonical, |api, key, side, version, frame| {
         if !BEYOND_THEM.contains(&(key, version)) {
@@ -96,10 +96,11 @@ fn theirs_are_the_same_bytes() {
 }
 
 #[test]
-fn a_stated_default_means_the_same_to_both() {
+fn explicit_defaults_reencode_like_reference_crate() {
     let mut differences = Differences::default();
     each_message(Tags::Loose, |api, key, side, version, frame| {
-        // Fields of our own are unknown to them and kept as they came, so there a stated default would stay.
+        // `kafka-protocol` preserves Sakia-specific tags as unknown fields, so it would not drop their explicit
+        // defaults.
         let private = matches!(
             (key, version),
             (ApiKey::Fetch, 17..) | (ApiKey::BrokerRegistration, _) | (ApiKey::AlterPartition, 3)
@@ -112,7 +113,7 @@ fn a_stated_default_means_the_same_to_both() {
 }
 
 #[test]
-fn error_codes_have_kafkas_names() {
+fn error_code_names_match_reference_crate() {
     let mut shared = 0;
     for error in ErrorCode::ALL {
         let camel_case: String =

@@ -1,5 +1,7 @@
-//! Damaged and random frames: every one is read or refused, none makes the process panic or take memory that the frame
-//! does not justify. `SAKIA_FUZZ_FRAMES` sets how many (default 100,000), `SAKIA_FUZZ_SEED` which.
+//! Fuzz tests with corrupt and random frames.
+//!
+//! Decoding must either succeed or return an error. It must never panic or use memory out of proportion to the frame
+//! size. `SAKIA_FUZZ_FRAMES` sets the number of frames (default 100,000) and `SAKIA_FUZZ_SEED` sets the seed.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -18,7 +20,7 @@ use sakia_protocol_oracle::frame::{Tags, message};
 use sakia_protocol_oracle::random::Random;
 use sakia_protocol_oracle::{Side, ours};
 
-/// Memory a message may take while it is read and written: this many times its frame, and a fixed amount.
+/// Decoding and re-encoding a message may use this many bytes of memory per frame byte, plus `MEMORY_FIXED`.
 const MEMORY_PER_BYTE: usize = 64;
 const MEMORY_FIXED: usize = 64 * 1024;
 
@@ -28,7 +30,7 @@ thread_local! {
     static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Counts what the current thread holds, and how often it took something.
+/// An allocator that tracks the live bytes, peak bytes and allocation count of each thread.
 struct Counting;
 
 fn taken(bytes: usize) {
@@ -42,8 +44,8 @@ fn given(bytes: usize) {
     LIVE.set(LIVE.get().saturating_sub(bytes));
 }
 
-#[expect(unsafe_code, reason = "an allocator can only be observed by being one; every call goes to the system's")]
-// Safety: each method passes its arguments unchanged to the system allocator, which keeps the contract.
+#[expect(unsafe_code, reason = "counting allocations requires implementing GlobalAlloc")]
+// SAFETY: Each method forwards its arguments unchanged to the system allocator, which upholds the contract.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         taken(layout.size());
@@ -66,21 +68,21 @@ unsafe impl GlobalAlloc for Counting {
 static COUNTING: Counting = Counting;
 
 fn setting(name: &str, default: u64) -> u64 {
-    env::var(name).map_or(default, |text| text.parse().expect("a setting of this test is a number"))
+    env::var(name).map_or(default, |text| text.parse().expect("environment variable must be a number"))
 }
 
-/// Damages `frame` in one of the ways that lengths, counts and tags are sensitive to.
+/// Applies a random mutation to `frame` that is likely to affect lengths, counts or tags.
 fn damage(frame: &mut Vec<u8>, random: &mut Random) {
     let place = random.below(frame.len() + 1);
     match random.below(12) {
-        // Often: only what stays readable shows what a wrong value does.
+        // Bit flips are the most frequent mutation, because only frames that still decode exercise wrong values.
         0..=4 if place < frame.len() => frame[place] ^= 1 << random.below(8),
         5 if place < frame.len() => frame[place] = 0xff,
         6 => overwrite(frame, place, &[0x7f, 0xff, 0xff, 0xff]),
         7 => overwrite(frame, place, &[0xff, 0xff, 0xff, 0xff, 0x0f]),
         8 => frame.truncate(place),
         9 => {
-            // A count that the bytes after it may just hold, in either form.
+            // Write a count that just fits the bytes after it, in either the compact or the plain encoding.
             let len = if random.one_in(16) { random.below(200_000) } else { random.below(2000) };
             let any = random.byte();
             let fill = *random.pick(&[0, 1, 2, any]);
@@ -108,7 +110,7 @@ fn overwrite(frame: &mut Vec<u8>, place: usize, bytes: &[u8]) {
     frame.splice(place..end, bytes.iter().copied());
 }
 
-/// What a broker reads of a request that holds or names records, batches included: within the same memory as everything else.
+/// Decodes Produce and Fetch requests with the zero-copy views, which must respect the same memory limit.
 fn view(key: ApiKey, version: i16, frame: &Bytes) {
     match key {
         ApiKey::Produce if PRODUCE_VERSIONS.contains(&version) => {
@@ -122,7 +124,7 @@ fn view(key: ApiKey, version: i16, frame: &Bytes) {
         ApiKey::Fetch if FETCH_VERSIONS.contains(&version) => {
             let mut view = FetchView::new();
             if view.decode(frame, 0, version).is_ok() {
-                assert!(view.topics().len() <= frame.len(), "a topic takes a byte at least");
+                assert!(view.topics().len() <= frame.len(), "a topic takes at least one byte");
             }
         }
         _ => {}
@@ -130,7 +132,7 @@ fn view(key: ApiKey, version: i16, frame: &Bytes) {
 }
 
 #[test]
-fn reading_a_produce_request_allocates_nothing_per_partition() {
+fn produce_view_does_not_allocate_per_partition() {
     let allocations = |partitions: i32| {
         let partition = |index| PartitionProduceData { index, records: Some(Bytes::from_static(&[7; 70])) };
         let topic = TopicProduceData {
@@ -147,13 +149,13 @@ fn reading_a_produce_request_allocates_nothing_per_partition() {
         assert_eq!(sum, 70 * usize::try_from(partitions).unwrap());
         ALLOCATIONS.get() - before
     };
-    // A list that doubles as it grows.
+    // The allowance covers the partition list doubling in capacity as it grows.
     let (few, many) = (allocations(10), allocations(10_000));
     assert!(many <= few + 12, "{few} for ten partitions, {many} for ten thousand");
 }
 
 #[test]
-fn checking_replicated_batches_allocates_nothing() {
+fn check_replicated_does_not_allocate() {
     let mut log = Vec::new();
     for base in 0..1000 {
         let mut batch = BatchBuilder::new(Compression::None);
@@ -168,7 +170,7 @@ fn checking_replicated_batches_allocates_nothing() {
 }
 
 #[test]
-fn damaged_frames_are_refused_within_their_memory() {
+fn corrupt_frames_decode_or_fail_within_memory_limit() {
     let apis = sakia_codegen::read_tables().unwrap();
     let mut random = Random::new(setting("SAKIA_FUZZ_SEED", 7));
     let mut read = 0;
@@ -197,7 +199,7 @@ fn damaged_frames_are_refused_within_their_memory() {
         }
         let used = PEAK.get() - before;
         let name = || format!("frame {number}: {key} {side:?} version {version}, {} bytes", frame.len());
-        assert!(used <= MEMORY_PER_BYTE * frame.len() + MEMORY_FIXED, "{}: took {used} bytes", name());
+        assert!(used <= MEMORY_PER_BYTE * frame.len() + MEMORY_FIXED, "{}: allocated {used} bytes", name());
         let per_byte = used.saturating_sub(MEMORY_FIXED) / frame.len().max(1);
         if per_byte > worst.0 {
             worst = (per_byte, name());
@@ -207,12 +209,15 @@ fn damaged_frames_are_refused_within_their_memory() {
             assert_eq!(ours::rewrite(key, side, version, &first), Ok(first), "{}", name());
         }
     }
-    println!("{read} of {frames} frames were read; most memory beyond the fixed amount: {} times {}", worst.0, worst.1);
-    assert!(frames < 1000 || read > frames / 20, "the damage is so great that nothing is tested");
+    println!(
+        "decoded {read} of {frames} frames; peak memory above the fixed allowance was {} times the size of {}",
+        worst.0, worst.1
+    );
+    assert!(frames < 1000 || read > frames / 20, "too few mutated frames decode for the test to be meaningful");
 }
 
 #[test]
-fn any_bytes_before_a_body_are_a_header_or_an_error() {
+fn random_request_headers_do_not_panic() {
     let mut random = Random::new(setting("SAKIA_FUZZ_SEED", 7));
     for _ in 0..setting("SAKIA_FUZZ_FRAMES", 100_000) {
         let mut frame: Vec<u8> = (0..random.below(32)).map(|_| random.byte()).collect();
@@ -223,7 +228,7 @@ fn any_bytes_before_a_body_are_a_header_or_an_error() {
         }
         let frame = Bytes::from(frame);
         if let Ok(header) = RequestHeader::decode(&mut Reader::new(&frame)) {
-            // Each byte that is no UTF-8 is replaced by three.
+            // Each invalid UTF-8 byte is replaced by the three-byte U+FFFD.
             assert!(header.client_id.is_none_or(|client_id| client_id.len() < 3 * frame.len()));
         }
     }

@@ -1,5 +1,5 @@
-//! The hand-written hot path and `kafka-protocol` agree: Produce and Fetch requests, Fetch responses, record batches, in
-//! every version both know.
+//! Compares the hand-written hot path with the `kafka-protocol` crate: Produce and Fetch requests, Fetch responses and
+//! record batches, in every version that both support.
 
 use std::fmt::Write as _;
 
@@ -48,11 +48,12 @@ fn id(random: &mut Random) -> TopicId {
     TopicId::from_bytes(bytes)
 }
 
-/// An id as a type of theirs, which has no name here but can be read from text.
+/// Converts an ID to the UUID type of `kafka-protocol` by way of its text form, because this crate cannot name that
+/// type.
 fn their_uuid<T: std::str::FromStr<Err: std::fmt::Debug>>(id: TopicId) -> T {
     let mut text = String::new();
     for byte in id.as_bytes() {
-        write!(text, "{byte:02x}").expect("a string takes everything");
+        write!(text, "{byte:02x}").expect("writing to a String cannot fail");
     }
     text.parse().expect("32 hexadecimal digits")
 }
@@ -85,7 +86,7 @@ fn produce_request(random: &mut Random, version: i16) -> ProduceRequest {
 }
 
 #[test]
-fn produce_requests_are_read_alike() {
+fn produce_view_matches_reference_crate() {
     let mut random = Random::new(SEED);
     let mut view = ProduceView::new();
     for version in PRODUCE_VERSIONS {
@@ -183,7 +184,7 @@ fn own_partition(theirs: &fetch_request::FetchPartition) -> FetchPartition {
 }
 
 #[test]
-fn fetch_requests_are_read_alike() {
+fn fetch_view_matches_reference_crate() {
     let mut random = Random::new(SEED);
     let mut view = FetchView::new();
     for version in FETCH_VERSIONS {
@@ -221,7 +222,7 @@ fn fields_are_alike(view: &FetchView, theirs: &FetchRequest, version: i16) {
     assert_eq!(view.replica().and_then(|replica| replica.epoch), BrokerEpoch::from_wire(epoch));
 }
 
-/// A partition's answer in both worlds, and its records.
+/// Generates a random partition response as both a Sakia and a `kafka-protocol` value, together with its records.
 fn answer<'a>(
     random: &mut Random,
     version: i16,
@@ -311,7 +312,7 @@ fn both_responses(random: &mut Random, version: i16) -> (Bytes, Bytes) {
         theirs = theirs.with_node_endpoints(vec![endpoint.with_port(9092)]);
     }
     if version >= 17 {
-        // Nullable bytes in compact form: one varint holding length + 1, then the bytes.
+        // Compact nullable bytes are encoded as a varint of length + 1, followed by the bytes.
         let mut field = Vec::new();
         let len = u16::try_from(private.len() + 1).expect("small");
         if len < 128 {
@@ -331,7 +332,7 @@ fn both_responses(random: &mut Random, version: i16) -> (Bytes, Bytes) {
 }
 
 #[test]
-fn fetch_responses_are_written_alike() {
+fn fetch_response_writer_matches_reference_crate() {
     let mut random = Random::new(SEED);
     for version in FETCH_VERSIONS {
         for _ in 0..MESSAGES_PER_VERSION {
@@ -355,7 +356,7 @@ fn owned_records(random: &mut Random) -> Vec<OwnedRecord> {
         timestamp_ms: NOW + i64::try_from(index).expect("small") * i64::from(small(random)),
         key: random.one_in(2).then(|| blob(random)),
         value: (!random.one_in(5)).then(|| blob(random)),
-        // Their headers are a map, so each key comes once.
+        // `kafka-protocol` stores headers in a map, so the keys must be unique.
         headers: (0..random.below(3)).map(|n| (format!("{n}"), random.one_in(2).then(|| blob(random)))).collect(),
     };
     (0..count).map(record).collect()
@@ -397,7 +398,7 @@ fn own_batch(records: &[OwnedRecord], base: i64) -> Bytes {
 }
 
 #[test]
-fn batches_of_ours_are_read_by_them_and_the_other_way_round() {
+fn record_batches_interoperate_with_reference_crate() {
     let mut random = Random::new(SEED);
     let limits = CheckLimits {
         batch_bytes_max: 1 << 20,
@@ -408,16 +409,16 @@ fn batches_of_ours_are_read_by_them_and_the_other_way_round() {
     for round in 0..500 {
         let records = owned_records(&mut random);
         let theirs = their_records(&records, round);
-        let decoded = RecordBatchDecoder::decode(&mut own_batch(&records, round)).expect("a right batch");
+        let decoded = RecordBatchDecoder::decode(&mut own_batch(&records, round)).expect("valid batch");
         assert_eq!(decoded.records, theirs);
 
         let options = RecordEncodeOptions { version: 2, compression: TheirCompression::None };
         let mut encoded = BytesMut::new();
-        RecordBatchEncoder::encode(&mut encoded, &their_records(&records, 0), &options).expect("right records");
+        RecordBatchEncoder::encode(&mut encoded, &their_records(&records, 0), &options).expect("valid records");
         let checked =
-            RawBatch::new(&encoded.freeze()).framed(9).and_then(|batch| batch.check(&limits)).expect("a right batch");
-        let opened = BatchRecords::open(checked.bytes(), 1 << 20).expect("a right batch");
-        for (own, sent) in opened.iter().map(|record| record.expect("a right record")).zip(&records) {
+            RawBatch::new(&encoded.freeze()).framed(9).and_then(|batch| batch.check(&limits)).expect("valid batch");
+        let opened = BatchRecords::open(checked.bytes(), 1 << 20).expect("valid batch");
+        for (own, sent) in opened.iter().map(|record| record.expect("valid record")).zip(&records) {
             assert_eq!(own.timestamp_ms, sent.timestamp_ms);
             assert_eq!((own.record.key, own.record.value), (sent.key.as_deref(), sent.value.as_deref()));
             let headers: Vec<_> =

@@ -1,12 +1,13 @@
 //! Kafka's error codes.
 //!
-//! Invariant: every code from -1 to 133 has a name; a code beyond (a newer peer's) reads as `UnknownServerError`.
+//! Every code from -1 to 133 has a variant. Any other code, such as one sent by a newer peer, decodes as
+//! `UnknownServerError`.
 
 use std::fmt;
 
 macro_rules! error_codes {
     ($($code:literal $name:ident $kafka:literal)*) => {
-        /// What Kafka's clients understand as the reason of a failure.
+        /// An error code of the Kafka protocol.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[repr(i16)]
         pub enum ErrorCode {
@@ -17,10 +18,10 @@ macro_rules! error_codes {
         }
 
         impl ErrorCode {
-            /// Every code, in growing order.
+            /// All error codes in ascending order.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// The number on the wire.
+            /// Returns the numeric code used on the wire.
             #[must_use]
             pub const fn code(self) -> i16 {
                 match self {
@@ -28,7 +29,7 @@ macro_rules! error_codes {
                 }
             }
 
-            /// The code with this number; one we do not know is `UnknownServerError`.
+            /// Converts a numeric code. Unknown codes map to `UnknownServerError`.
             #[must_use]
             pub const fn from_wire(code: i16) -> Self {
                 match code {
@@ -37,7 +38,7 @@ macro_rules! error_codes {
                 }
             }
 
-            /// Kafka's name.
+            /// Returns the name that Kafka uses, for example `NOT_LEADER_OR_FOLLOWER`.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
@@ -49,7 +50,7 @@ macro_rules! error_codes {
 }
 
 impl ErrorCode {
-    /// Whether this is success.
+    /// Returns `true` if the code indicates success.
     #[must_use]
     pub const fn is_none(self) -> bool {
         matches!(self, Self::None)
@@ -205,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_dense_and_come_back() {
+    fn error_codes_are_contiguous_and_round_trip() {
         assert_eq!(ErrorCode::ALL.len(), 135);
         for (code, error) in (-1..).zip(ErrorCode::ALL) {
             assert_eq!(error.code(), code);

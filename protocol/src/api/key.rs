@@ -1,20 +1,20 @@
-//! Kafka's requests by number.
+//! Kafka API keys and their version ranges.
 //!
-//! Every key of Kafka 4.2 is here by name, so that a log line can name what a client asked for. A message type exists
-//! only for those with a table in `schema/`; what a listener advertises is decided by the listener. Keys from 20000 on
-//! are our own, spoken on the controller listener only.
+//! Every key of Kafka 4.2 is listed, so that logs can name any request that a client sends. Message types exist only
+//! for the keys that have a file in `schema/`, and each listener decides which keys it advertises. Keys from 20000
+//! upwards are specific to Sakia and are used only on the controller listener.
 
 use std::fmt;
 use std::ops::RangeInclusive;
 
 use crate::codec::{Form, WireError};
 
-/// A message that is never in compact form.
+/// The first flexible version of an API that has no flexible versions.
 const NEVER: i16 = i16::MAX;
 
 macro_rules! api_keys {
     ($($key:literal $name:ident $min:literal..=$max:literal $flexible:tt)*) => {
-        /// Which request a frame holds.
+        /// Identifies the type of a request.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[repr(i16)]
         pub enum ApiKey {
@@ -25,10 +25,10 @@ macro_rules! api_keys {
         }
 
         impl ApiKey {
-            /// Every key, in growing order.
+            /// All API keys in ascending order.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// The request with this number, if we have heard of it.
+            /// Converts a numeric API key, or returns `None` if the key is unknown.
             #[must_use]
             pub const fn from_wire(key: i16) -> Option<Self> {
                 match key {
@@ -37,7 +37,7 @@ macro_rules! api_keys {
                 }
             }
 
-            /// The number on the wire.
+            /// Returns the numeric key used on the wire.
             #[must_use]
             pub const fn key(self) -> i16 {
                 match self {
@@ -45,7 +45,7 @@ macro_rules! api_keys {
                 }
             }
 
-            /// Kafka's name.
+            /// Returns the name of the API, for example `Produce`.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
@@ -53,7 +53,8 @@ macro_rules! api_keys {
                 }
             }
 
-            /// The versions that exist: those our message reads and writes, or Kafka's if we have no message.
+            /// Returns the versions that the message types can encode and decode. For an API without message types,
+            /// this is the range that Kafka defines.
             #[must_use]
             pub const fn versions(self) -> RangeInclusive<i16> {
                 match self {
@@ -61,7 +62,7 @@ macro_rules! api_keys {
                 }
             }
 
-            /// First version in compact form.
+            /// Returns the first flexible version.
             const fn flexible_from(self) -> i16 {
                 match self {
                     $(Self::$name => $flexible,)*
@@ -72,19 +73,19 @@ macro_rules! api_keys {
 }
 
 impl ApiKey {
-    /// First of the keys that are our own.
+    /// The lowest Sakia-specific API key.
     pub const FIRST_PRIVATE: i16 = 20_000;
 
-    /// Whether `version` has compact lengths and tagged fields.
+    /// Returns `true` if `version` uses compact lengths and tagged fields (KIP-482).
     #[must_use]
     pub const fn is_flexible(self, version: i16) -> bool {
         version >= self.flexible_from()
     }
 
-    /// The form of a message of `version`.
+    /// Returns the encoding that `version` uses.
     ///
     /// # Errors
-    /// `Version` if there is no such version.
+    /// [`WireError::Version`] if `version` is outside [`Self::versions`].
     pub const fn form(self, version: i16) -> Result<Form, WireError> {
         let versions = self.versions();
         if version < *versions.start() || version > *versions.end() {
@@ -93,7 +94,7 @@ impl ApiKey {
         Ok(Form::of(version, self.flexible_from()))
     }
 
-    /// Version of the header before a request of `version`.
+    /// Returns the request header version for `version` of this API.
     #[must_use]
     pub const fn request_header_version(self, version: i16) -> i16 {
         match self {
@@ -103,7 +104,7 @@ impl ApiKey {
         }
     }
 
-    /// Version of the header before the response to a request of `version`.
+    /// Returns the response header version for `version` of this API.
     #[must_use]
     pub const fn response_header_version(self, version: i16) -> i16 {
         match self {
@@ -113,7 +114,7 @@ impl ApiKey {
         }
     }
 
-    /// Whether this is one of our own, never to be advertised to clients.
+    /// Returns `true` for Sakia-specific APIs, which must never be advertised to clients.
     #[must_use]
     pub const fn is_private(self) -> bool {
         self.key() >= Self::FIRST_PRIVATE
@@ -235,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kafkas_keys_are_dense_and_come_back() {
+    fn kafka_api_keys_are_contiguous_and_round_trip() {
         for key in 0..=92 {
             assert_eq!(ApiKey::from_wire(key).map(ApiKey::key), Some(key));
         }
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn every_table_agrees_with_its_key() {
+    fn schema_versions_match_api_key_versions() {
         macro_rules! check {
             ($($api:ident $module:ident $versions:expr, $flexible:expr, $request:ident $response:ident;)*) => {
                 $(

@@ -1,4 +1,4 @@
-//! Kafka's requests by number (`ApiKey`) and its error codes (`error::ErrorCode`).
+//! API keys ([`ApiKey`]), error codes ([`error::ErrorCode`]) and the trait that links a request to its response.
 
 pub mod error;
 mod key;
@@ -7,10 +7,10 @@ pub use key::ApiKey;
 
 use crate::codec::{Decode, Encode};
 
-/// A request with its key and the type of its response.
+/// Associates a request type with its API key and its response type.
 pub trait Request: Decode + Encode {
-    /// Which request this is.
+    /// The API key sent in the request header.
     const KEY: ApiKey;
-    /// What comes back.
+    /// The type of the response body.
     type Response: Decode + Encode;
 }

@@ -1,6 +1,6 @@
-//! Record batches of our own: internal topics, markers, tools, tests.
+//! Builds record batches for internal topics, control markers, tools and tests.
 //!
-//! Path: from records to a [`CheckedBatch`] that the log appends like a client's. Pure.
+//! The result is a [`CheckedBatch`], which the log appends in the same way as a validated client batch.
 
 use bytes::{BufMut, Bytes};
 
@@ -11,20 +11,22 @@ use super::placed::CheckedBatch;
 use super::record::{Header, put_varint, put_varint_bytes, put_varlong};
 use crate::ids::{Offset, OffsetDelta};
 
-/// A record to be written.
+/// A record to add to a [`BatchBuilder`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NewRecord<'a> {
-    /// Its time in ms, -1 for none.
+    /// The timestamp in milliseconds, or -1 for none.
     pub timestamp_ms: i64,
-    /// Its key.
+    /// The key, or `None` for a null key.
     pub key: Option<&'a [u8]>,
-    /// Its value; null is a tombstone.
+    /// The value, or `None` for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// Its headers, in order.
+    /// The headers, in the order in which they are written.
     pub headers: &'a [Header<'a>],
 }
 
-/// Collects records into one batch. The caller keeps it below its own bound of bytes, see [`Self::records_len`].
+/// Accumulates records into one batch.
+///
+/// The builder enforces no size limit. Callers check [`Self::records_len`] against their own.
 #[derive(Debug, Clone)]
 pub struct BatchBuilder {
     attributes: Attributes,
@@ -37,7 +39,7 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// An empty batch of this codec.
+    /// Creates an empty builder that compresses the records with `compression`.
     #[must_use]
     pub fn new(compression: Compression) -> Self {
         Self {
@@ -51,28 +53,28 @@ impl BatchBuilder {
         }
     }
 
-    /// The idempotent producer that writes it.
+    /// Sets the producer ID, producer epoch and base sequence of the batch.
     #[must_use]
     pub fn producer(mut self, producer: BatchProducer) -> Self {
         self.producer = Some(producer);
         self
     }
 
-    /// Makes it part of a transaction.
+    /// Marks the batch as transactional.
     #[must_use]
     pub fn transactional(mut self) -> Self {
         self.attributes = self.attributes.with_transactional();
         self
     }
 
-    /// Makes it a marker of the broker.
+    /// Marks the batch as a control batch.
     #[must_use]
     pub fn control(mut self) -> Self {
         self.attributes = self.attributes.with_control();
         self
     }
 
-    /// Adds a record at the next offset.
+    /// Appends a record with the next offset delta.
     pub fn push(&mut self, new: NewRecord<'_>) -> &mut Self {
         if self.record_count == 0 {
             self.base_timestamp_ms = new.timestamp_ms;
@@ -82,10 +84,10 @@ impl BatchBuilder {
         record.clear();
         record.put_i8(0);
         put_varlong(record, new.timestamp_ms.wrapping_sub(self.base_timestamp_ms));
-        put_varint(record, i32::try_from(self.record_count).expect("a batch has below 2^31 records"));
+        put_varint(record, i32::try_from(self.record_count).expect("record count must fit in an i32"));
         put_varint_bytes(record, new.key);
         put_varint_bytes(record, new.value);
-        put_varint(record, i32::try_from(new.headers.len()).expect("a batch is below 2 GiB"));
+        put_varint(record, i32::try_from(new.headers.len()).expect("header count must fit in an i32"));
         for header in new.headers {
             put_varint_bytes(record, Some(header.key));
             put_varint_bytes(record, header.value);
@@ -95,24 +97,26 @@ impl BatchBuilder {
         self
     }
 
-    /// Records so far.
+    /// Returns the number of records added so far.
     #[must_use]
     pub fn record_count(&self) -> u32 {
         self.record_count
     }
 
-    /// Bytes of the records so far, before compression.
+    /// Returns the uncompressed size in bytes of the records added so far.
     #[must_use]
     pub fn records_len(&self) -> usize {
         self.records.len()
     }
 
-    /// The batch, at base offset 0 and without a leader epoch. Panics without a record: an empty batch takes no
-    /// offset, so nobody could refer to it.
+    /// Builds the batch with base offset 0 and no leader epoch.
+    ///
+    /// # Panics
+    /// If no record was added. An empty batch would occupy no offset and could not be addressed.
     #[must_use]
     pub fn build(self) -> CheckedBatch {
-        assert!(self.record_count > 0, "a batch has a record");
-        let compression = self.attributes.compression().expect("set from the enum");
+        assert!(self.record_count > 0, "cannot build an empty batch");
+        let compression = self.attributes.compression().expect("the builder only sets known codecs");
         let body = compress(compression, &self.records);
         let mut header = BatchHeader {
             base_offset: Offset::ZERO,

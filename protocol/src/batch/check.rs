@@ -1,14 +1,16 @@
-//! From a client's untrusted bytes to a batch that may be appended.
+//! Validates the untrusted record batch of a Produce request before it is appended.
 //!
-//! Path: from the Produce request's view to the owner shard's log. The order of the checks and their codes are
-//! Kafka's (ProduceRequest.validateRecords, then UnifiedLog, then LogValidator). Stricter than Kafka are: offset deltas that do
-//! not count up by one, trailing bytes that are no whole batch, lengths below -1, timestamps beyond 64 bits and a client's
-//! LogAppendTime. What Kafka answers with UNKNOWN_SERVER_ERROR (damaged or unknown compression) has a code that says so. Pure.
+//! The order of the checks and their error codes follow Kafka (`ProduceRequest.validateRecords`, then `UnifiedLog`,
+//! then `LogValidator`). Unlike Kafka, Sakia also rejects non-consecutive offset deltas, trailing bytes that do not
+//! form a batch, lengths below -1, timestamps that overflow 64 bits, and batches in which the client set
+//! `LogAppendTime`. For a corrupt compressed stream or an unknown codec, it returns a specific error code where Kafka
+//! returns `UNKNOWN_SERVER_ERROR`.
 //!
-//! Invariant: a [`CheckedBatch`] comes only from [`FramedBatch::check`] or a builder; its bytes are one whole batch with
-//! a right CRC, `record_count` well-formed records and offsets 0..record_count.
+//! A [`CheckedBatch`] is created only by [`FramedBatch::check`] or by the batch builder. It contains exactly one batch
+//! with a valid CRC and `record_count` well-formed records at offsets `0..record_count`.
 //!
-//! Cost: one CRC pass, one walk (about 20 ns per record); no copy, no allocation unless compressed.
+//! Validation makes one pass for the CRC and one over the records (about 20 ns per record). It neither copies nor
+//! allocates unless the batch is compressed.
 
 use bytes::Bytes;
 
@@ -24,31 +26,31 @@ use super::placed::CheckedBatch;
 use super::walk::{Damage, InMemory, Streamed};
 use crate::api::error::ErrorCode;
 
-/// Whether records without a key may come in.
+/// Specifies whether a topic accepts records with a null key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NullKeys {
-    /// The topic is not compacted.
+    /// Null keys are accepted because the topic is not compacted.
     Allowed,
-    /// The topic is compacted.
+    /// Null keys are rejected because the topic is compacted.
     Refused,
 }
 
-/// Which timestamps records may have.
+/// Specifies which record timestamps a topic accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimestampRule {
-    /// `message.timestamp.type=CreateTime`: each record's within these bounds, both inclusive, or -1.
+    /// For `message.timestamp.type=CreateTime`: each timestamp must be -1 or lie within the inclusive bounds.
     Within {
-        /// Smallest allowed, in ms.
+        /// The earliest accepted timestamp in milliseconds.
         earliest_ms: i64,
-        /// Largest allowed, in ms.
+        /// The latest accepted timestamp in milliseconds.
         latest_ms: i64,
     },
-    /// `message.timestamp.type=LogAppendTime`: any, for the broker replaces them.
+    /// For `message.timestamp.type=LogAppendTime`: any timestamp is accepted, because the broker overrides it.
     Replaced,
 }
 
 impl TimestampRule {
-    /// The rule of `message.timestamp.before.max.ms` and `.after.max.ms` at `now_ms`.
+    /// Computes the bounds at `now_ms` from `message.timestamp.before.max.ms` and `message.timestamp.after.max.ms`.
     #[must_use]
     pub fn within(now_ms: i64, before_max_ms: i64, after_max_ms: i64) -> Self {
         Self::Within {
@@ -67,85 +69,90 @@ impl TimestampRule {
     }
 }
 
-/// What a topic and the request allow in a batch.
+/// The limits against which a produced batch is validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckLimits {
-    /// `max.message.bytes`: the whole batch as sent.
+    /// The maximum size of the batch as sent (`max.message.bytes`).
     pub batch_bytes_max: usize,
-    /// Ceiling of what one batch may decompress to; see [`output_len_max`].
+    /// The upper limit on the decompressed size of a batch. See [`output_len_max`].
     pub decompressed_bytes_max: usize,
-    /// Bounds of the records' time.
+    /// The range of accepted record timestamps.
     pub timestamps: TimestampRule,
-    /// Records without a key.
+    /// Whether records with a null key are accepted.
     pub null_keys: NullKeys,
 }
 
-/// First Produce version that may carry zstd.
+/// The first Produce version that allows zstd compression.
 const ZSTD_SINCE: i16 = 7;
-/// Kafka's smallest batch length: an empty message of format 0.
+/// The smallest batch length that Kafka accepts, which is that of an empty message in format v0.
 const LENGTH_MIN: i32 = 14;
 
-/// The records field of one partition in a Produce request: untrusted.
+/// The unvalidated `records` field of one partition in a Produce request.
 #[derive(Debug, Clone, Copy)]
 pub struct RawBatch<'a> {
     bytes: &'a Bytes,
 }
 
 impl<'a> RawBatch<'a> {
-    /// Takes the records field of one partition; a null field is an empty one.
+    /// Wraps the `records` field of one partition. Pass empty bytes for a null field.
     #[must_use]
     pub fn new(bytes: &'a Bytes) -> Self {
         Self { bytes }
     }
 
-    /// What Kafka checks before it looks at topic or partition: the field holds one batch of format 2, and its codec may be
-    /// used in this version of Produce.
+    /// Runs the checks that Kafka's `ProduceRequest` makes before it looks up the partition: the field must contain
+    /// exactly one v2 batch, and `produce_version` must allow its codec.
     ///
     /// # Errors
-    /// The first failed check, with Kafka's code.
-    ///
-    /// Source: ProduceRequest.
+    /// A [`BatchError`] with Kafka's error code for the first check that fails.
     pub fn framed(self, produce_version: i16) -> Result<FramedBatch, BatchError> {
         let (header, end) = one_batch(self.bytes)?;
         let zstd = Attributes::from_bits(read_i16(header, at::ATTRIBUTES)).compression() == Some(Compression::Zstd);
         if zstd && produce_version < ZSTD_SINCE {
             return Err(BatchError::whole(
                 ErrorCode::UnsupportedCompressionType,
-                format!("produce version {produce_version} may not use zstd, {ZSTD_SINCE} may"),
+                format!(
+                    "produce version {produce_version} does not support zstd; version {ZSTD_SINCE} or later is \
+                     required"
+                ),
             ));
         }
         Ok(FramedBatch { bytes: self.bytes.slice(..end), header: *header, behind: self.bytes.len() - end })
     }
 }
 
-/// One batch of format 2 with a whole header, of which nothing else is known.
+/// A single v2 batch with a complete header. Its contents have not been validated.
 #[derive(Debug, Clone)]
 pub struct FramedBatch {
     bytes: Bytes,
     header: [u8; HEADER_LEN],
-    /// Bytes behind it in the field that are no batch.
+    /// The number of bytes that follow the batch in the field without forming another batch.
     behind: usize,
 }
 
 impl FramedBatch {
-    /// All other checks of a client's batch, in the order of Kafka's log.
+    /// Runs the remaining checks on a client batch, in the same order as Kafka's log.
     ///
     /// # Errors
-    /// The first failed check, with Kafka's code. Faults of single records are collected.
+    /// A [`BatchError`] with Kafka's error code for the first check that fails. Errors in individual records are
+    /// collected in [`BatchError::records`].
     pub fn check(self, limits: &CheckLimits) -> Result<CheckedBatch, BatchError> {
         let Self { bytes, header, behind } = &self;
         let base_offset = read_i64(header, at::BASE_OFFSET);
         if base_offset != 0 {
-            return Err(BatchError::invalid(format!("base offset of a client's batch must be 0, is {base_offset}")));
+            return Err(BatchError::invalid(format!(
+                "base offset of a produced batch must be 0, but is {base_offset}"
+            )));
         }
         if bytes.len() > limits.batch_bytes_max {
-            let message = format!("batch of {} bytes, {} are allowed", bytes.len(), limits.batch_bytes_max);
+            let message =
+                format!("batch size of {} bytes exceeds the maximum of {} bytes", bytes.len(), limits.batch_bytes_max);
             return Err(BatchError::whole(ErrorCode::MessageTooLarge, message));
         }
         check_crc(header, bytes)?;
         if *behind > 0 {
-            // Kafka drops them without a word, and with them what the client thinks it has written.
-            return Err(BatchError::invalid(format!("{behind} bytes that are no batch follow the batch")));
+            // Kafka silently drops trailing bytes, and with them data that the client believes it has written.
+            return Err(BatchError::invalid(format!("found {behind} trailing bytes after the record batch")));
         }
         let attributes = Attributes::from_bits(read_i16(header, at::ATTRIBUTES));
         let compression = known_compression(attributes)?;
@@ -167,22 +174,26 @@ impl FramedBatch {
     }
 }
 
-/// Header and end of the field's one batch, which has format 2 and a whole header.
+/// Returns the header and end position of the only batch in the field, which must be a v2 batch.
 fn one_batch(bytes: &Bytes) -> Result<(&[u8; HEADER_LEN], usize), BatchError> {
-    let none = || BatchError::invalid("a produce request must have one whole record batch per partition");
+    let none = || BatchError::invalid("produce request must contain one complete record batch per partition");
     let end = whole_batch(bytes)?.ok_or_else(none)?;
     if bytes[at::MAGIC] != 2 {
-        return Err(BatchError::invalid(format!("produce requests carry magic 2, not {}", bytes[at::MAGIC])));
+        return Err(BatchError::invalid(format!(
+            "produce request must use magic 2, but uses magic {}",
+            bytes[at::MAGIC]
+        )));
     }
     if whole_batch(&bytes[end..])?.is_some() {
-        return Err(BatchError::invalid("a produce request may have one record batch per partition only"));
+        return Err(BatchError::invalid("produce request must not contain more than one record batch per partition"));
     }
     let header = bytes[..end].first_chunk();
-    let header = header.ok_or_else(|| BatchError::corrupt(format!("a batch of {end} bytes has no whole header")))?;
+    let header =
+        header.ok_or_else(|| BatchError::corrupt(format!("batch of {end} bytes is smaller than a batch header")))?;
     Ok((header, end))
 }
 
-/// Length of the batch that begins here; `None` if the bytes end before it does.
+/// Returns the length of the batch at the start of `bytes`, or `None` if the batch is incomplete.
 fn whole_batch(bytes: &[u8]) -> Result<Option<usize>, BatchError> {
     let Some(length) = bytes.get(at::LENGTH..).and_then(<[u8]>::first_chunk::<4>) else { return Ok(None) };
     let length = i32::from_be_bytes(*length);
@@ -191,9 +202,9 @@ fn whole_batch(bytes: &[u8]) -> Result<Option<usize>, BatchError> {
     }
     let Some(magic) = bytes.get(at::MAGIC) else { return Ok(None) };
     if *magic > 2 {
-        return Err(BatchError::corrupt(format!("magic {} is not defined", magic.cast_signed())));
+        return Err(BatchError::corrupt(format!("unknown magic {}", magic.cast_signed())));
     }
-    let end = usize::try_from(length).expect("at least 14") + LENGTH_END;
+    let end = usize::try_from(length).expect("length is at least LENGTH_MIN") + LENGTH_END;
     Ok((end <= bytes.len()).then_some(end))
 }
 
@@ -201,7 +212,7 @@ fn known_compression(attributes: Attributes) -> Result<Compression, BatchError> 
     attributes.compression().ok_or_else(|| {
         BatchError::whole(
             ErrorCode::UnsupportedCompressionType,
-            format!("compression codec {} is not defined", attributes.compression_bits()),
+            format!("unknown compression codec {}", attributes.compression_bits()),
         )
     })
 }
@@ -210,7 +221,9 @@ fn check_crc(header: &[u8; HEADER_LEN], bytes: &Bytes) -> Result<(), BatchError>
     let stated = read_u32(header, at::CRC);
     let computed = crc::crc32c(&bytes[CRC_START..]);
     if stated != computed {
-        return Err(BatchError::corrupt(format!("batch states crc {stated:08x}, its bytes have {computed:08x}")));
+        return Err(BatchError::corrupt(format!(
+            "batch is corrupt: stored CRC {stated:08x}, computed CRC {computed:08x}"
+        )));
     }
     Ok(())
 }
@@ -220,7 +233,9 @@ fn check_count(header: &[u8; HEADER_LEN]) -> Result<(), BatchError> {
     let count = read_i32(header, at::RECORD_COUNT);
     let offsets = i64::from(last_delta) + 1;
     if offsets <= 0 || count <= 0 || i64::from(count) != offsets {
-        return Err(BatchError::invalid(format!("batch states {count} records and {offsets} offsets")));
+        return Err(BatchError::invalid(format!(
+            "invalid record count {count} for a batch that spans {offsets} offsets"
+        )));
     }
     Ok(())
 }
@@ -229,7 +244,7 @@ fn check_producer(header: &[u8; HEADER_LEN]) -> Result<(), BatchError> {
     let id = read_i64(header, at::PRODUCER_ID);
     let sequence = read_i32(header, at::BASE_SEQUENCE);
     if id >= 0 && sequence < 0 {
-        return Err(BatchError::invalid(format!("batch of producer {id} has base sequence {sequence}")));
+        return Err(BatchError::invalid(format!("batch from producer {id} has invalid base sequence {sequence}")));
     }
     Ok(())
 }

@@ -1,11 +1,9 @@
-//! The four codecs of record batches, with a bound on what they may put out.
+//! Compression and size-limited decompression for the four record batch codecs.
 //!
-//! Path: from a batch's bytes behind its header to the records, and back for batches we build ourselves.
-//!
-//! Input is hostile. What a stream says about its own size is believed only below the bound of [`output_len_max`];
-//! output is produced in pieces and stops there. Memory besides the output: gzip and zstd a window (zstd's up to
-//! 128 MiB of address space, of which only produced bytes are touched), lz4 two blocks of at most 4 MiB, snappy one
-//! block.
+//! Compressed input is untrusted. A size declared in the stream is accepted only up to the limit from
+//! [`output_len_max`], and output is produced in chunks until that limit is reached. In addition to the output, gzip
+//! and zstd need memory for a window (zstd reserves up to 128 MiB of address space but touches only the bytes it
+//! produces), LZ4 for two blocks of at most 4 MiB, and Snappy for one block.
 
 use std::io::{self, Read, Write};
 
@@ -15,33 +13,33 @@ use super::gzip::GzipMembers;
 use super::lz4_frame::Lz4Frame;
 use super::snappy::SnappyBlocks;
 
-/// What the bytes of records went through.
+/// The compression codec of a record batch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub enum Compression {
-    /// Nothing.
+    /// Codec 0: no compression.
     #[default]
     None,
-    /// Codec 1.
+    /// Codec 1: gzip.
     Gzip,
-    /// Codec 2: blocks in the framing of Java's xerial library; raw blocks are read too.
+    /// Codec 2: Snappy in xerial framing. Unframed Snappy is also accepted when reading.
     Snappy,
-    /// Codec 3: one LZ4 frame of independent blocks.
+    /// Codec 3: a single LZ4 frame of independent blocks.
     Lz4,
-    /// Codec 4.
+    /// Codec 4: Zstandard.
     Zstd,
 }
 
 impl Compression {
-    /// Every codec.
+    /// All codecs, including `None`.
     pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
 
-    /// From the three bits of a batch's attributes; `None` if nobody has defined them.
+    /// Converts the three codec bits of the batch attributes, or returns `None` for an unknown codec.
     #[must_use]
     pub fn from_bits(bits: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|codec| codec.bits() == bits)
     }
 
-    /// The three bits of a batch's attributes.
+    /// Returns the value of the three codec bits in the batch attributes.
     #[must_use]
     pub const fn bits(self) -> u8 {
         match self {
@@ -53,7 +51,7 @@ impl Compression {
         }
     }
 
-    /// Kafka's word for it in `compression.type`.
+    /// Returns the name of the codec as used in `compression.type`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -66,38 +64,40 @@ impl Compression {
     }
 }
 
-/// Why compressed bytes gave no output.
+/// An error from decompressing a batch.
 #[derive(Debug, Error)]
 pub enum DecompressError {
-    /// More than the bound came out, or the stream says that more would.
-    #[error("more than {output_len_max} bytes after decompression")]
+    /// The actual or declared size of the output exceeds the limit.
+    #[error("decompressed size exceeds the limit of {output_len_max} bytes")]
     TooLarge {
-        /// The bound in bytes.
+        /// The limit in bytes.
         output_len_max: usize,
     },
-    /// The bytes are not what the codec writes.
-    #[error("{codec} stream is damaged: {reason}")]
+    /// The input is not a valid stream for the codec.
+    #[error("corrupt {codec} stream: {reason}")]
     Damaged {
-        /// The codec.
+        /// The name of the codec.
         codec: &'static str,
-        /// What its reader says.
+        /// The error message from the decoder.
         reason: String,
     },
 }
 
-/// Output bytes allowed for `input_len` bytes of input: 100 times the input and 1 MiB, at most `ceiling`.
+/// Returns the decompressed size limit for `input_len` compressed bytes: 100 times the input plus 1 MiB, capped at
+/// `ceiling`.
 ///
-/// Real records seldom shrink to a hundredth; a bomb shrinks to a ten-thousandth. The MiB lets small batches of equal
-/// bytes through.
+/// Real records rarely compress by 100:1, whereas a decompression bomb reaches 10,000:1. The extra 1 MiB admits small,
+/// highly repetitive batches.
 #[must_use]
 pub fn output_len_max(input_len: usize, ceiling: usize) -> usize {
     input_len.saturating_mul(100).saturating_add(1 << 20).min(ceiling)
 }
 
-/// The whole output in memory of at most `output_len_max` bytes.
+/// Decompresses `input` into a new buffer of at most `output_len_max` bytes.
 ///
 /// # Errors
-/// See [`DecompressError`].
+/// [`DecompressError::TooLarge`] if the output exceeds the limit, or [`DecompressError::Corrupt`] if `input` is
+/// invalid.
 pub fn decompress(codec: Compression, input: &[u8], output_len_max: usize) -> Result<Vec<u8>, DecompressError> {
     let mut stream = Decompressor::new(codec, input, output_len_max)?;
     let mut output = Vec::with_capacity(input.len().saturating_mul(4).min(output_len_max));
@@ -132,11 +132,11 @@ fn write_compressed(codec: Compression, input: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Output of one compressed stream, piece by piece, up to a bound.
+/// A streaming decompressor that yields its output in chunks and enforces a size limit.
 pub(super) struct Decompressor<'a> {
     codec: Compression,
     stream: Stream<'a>,
-    /// A piece that was produced and not yet consumed: `piece[used..filled]`.
+    /// The current output chunk, of which `chunk[used..filled]` has not been consumed yet.
     piece: Vec<u8>,
     used: usize,
     filled: usize,
@@ -144,7 +144,7 @@ pub(super) struct Decompressor<'a> {
     output_len_max: usize,
 }
 
-/// Bytes produced at once.
+/// The size of an output chunk in bytes.
 const PIECE_LEN: usize = 16 << 10;
 
 enum Stream<'a> {
@@ -170,7 +170,7 @@ impl<'a> Decompressor<'a> {
         Ok(Self { codec, stream, piece: Vec::new(), used: 0, filled: 0, produced: 0, output_len_max })
     }
 
-    /// The next piece of output; empty at the end of the stream.
+    /// Returns the unconsumed output, decompressing more if necessary. An empty slice marks the end of the stream.
     pub(super) fn fill(&mut self) -> Result<&[u8], DecompressError> {
         if self.used == self.filled {
             self.used = 0;
@@ -185,7 +185,7 @@ impl<'a> Decompressor<'a> {
 
     pub(super) fn consume(&mut self, len: usize) {
         self.used += len;
-        assert!(self.used <= self.filled, "no more can be consumed than was produced");
+        assert!(self.used <= self.filled, "consumed more bytes than were decompressed");
     }
 
     fn produce(&mut self) -> Result<usize, DecompressError> {
@@ -202,7 +202,7 @@ impl<'a> Decompressor<'a> {
             Stream::Gzip(reader) => reader.read(&mut self.piece),
             Stream::Lz4(reader) => reader.read(&mut self.piece),
             Stream::Zstd(reader) => reader.read(&mut self.piece),
-            Stream::Snappy(_) => unreachable!("returned above"),
+            Stream::Snappy(_) => unreachable!("snappy is handled above"),
         };
         result.map_err(|error| DecompressError::Damaged { codec: self.codec.name(), reason: error.to_string() })
     }
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn every_codec_gives_back_what_went_in() {
+    fn every_codec_round_trips() {
         for codec in Compression::ALL {
             for input in [Vec::new(), b"a".to_vec(), text()] {
                 let packed = compress(codec, &input);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_stops_at_the_bound() {
+    fn decompression_bomb_stops_at_limit() {
         let zeros = vec![0; 64 << 20];
         for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
             let bomb = compress(codec, &zeros);
@@ -243,23 +243,23 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_of_a_stream_is_refused() {
+    fn truncated_stream_is_rejected() {
         let input = text();
         let short = &input[..3000];
         for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
             let packed = compress(codec, short);
-            // Nothing at all is an empty stream to some codecs, and so is snappy's header without blocks, for its
-            // framing has no end mark: the record walk judges those.
+            // Some codecs treat empty input as an empty stream. So does Snappy with a header and no blocks, because its
+            // framing has no end mark. Record validation rejects those cases instead.
             let first = if codec == Compression::Snappy { 17 } else { 1 };
             for len in first..packed.len() {
                 let cut = decompress(codec, &packed[..len], 1 << 20);
-                assert!(cut.is_err(), "{codec:?} cut to {len} of {}", packed.len());
+                assert!(cut.is_err(), "{codec:?} truncated to {len} of {}", packed.len());
             }
         }
     }
 
     #[test]
-    fn damaged_streams_never_panic_and_stay_below_the_bound() {
+    fn corrupt_stream_does_not_panic_or_exceed_limit() {
         let input = text();
         for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
             let packed = compress(codec, &input[..2000]);
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bound_grows_with_the_input_up_to_the_ceiling() {
+    fn output_limit_grows_with_input_up_to_cap() {
         assert_eq!(output_len_max(10, 64 << 20), 1000 + (1 << 20));
         assert_eq!(output_len_max(10 << 20, 64 << 20), 64 << 20);
         assert_eq!(output_len_max(usize::MAX, usize::MAX), usize::MAX);

@@ -1,21 +1,21 @@
-//! A place in the bytes of records that moves forward.
+//! A bounds-checked cursor over encoded records.
 //!
-//! The codec's `Reader` reads frames, which are `Bytes`; records may lie in a decompressor's buffer, so this one reads
-//! any borrowed bytes, and only what records are made of. Nothing is taken before it is known to be there. Pure.
+//! The codec's `Reader` requires a `Bytes` frame, but records may be in a decompression buffer. This cursor reads from
+//! any byte slice and supports only the field types that occur in records.
 
 use thiserror::Error;
 
-/// Bytes that are not records: where, and what is wrong there.
+/// Describes where and why encoded records failed to parse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("{what} at byte {position}")]
 pub struct Malformed {
-    /// Byte position among the records, or in the record if the fault lies inside one.
+    /// The byte position, relative to the record if the error is inside one and to the first record otherwise.
     pub position: usize,
-    /// What is wrong.
+    /// A description of the error.
     pub what: &'static str,
 }
 
-/// See the module.
+/// A forward-only read position in a byte slice.
 #[derive(Clone)]
 pub(super) struct Cursor<'a> {
     bytes: &'a [u8],
@@ -41,7 +41,7 @@ impl<'a> Cursor<'a> {
 
     pub(super) fn take(&mut self, len: usize) -> Result<&'a [u8], Malformed> {
         if len > self.remaining() {
-            return Err(self.wrong("length beyond the end"));
+            return Err(self.wrong("length exceeds the remaining bytes"));
         }
         let start = self.position;
         self.position += len;
@@ -50,7 +50,7 @@ impl<'a> Cursor<'a> {
 
     #[inline]
     pub(super) fn byte(&mut self) -> Result<u8, Malformed> {
-        let Some(&byte) = self.bytes.get(self.position) else { return Err(self.wrong("field beyond the end")) };
+        let Some(&byte) = self.bytes.get(self.position) else { return Err(self.wrong("unexpected end of input")) };
         self.position += 1;
         Ok(byte)
     }
@@ -63,7 +63,7 @@ impl<'a> Cursor<'a> {
         read_varlong(|| self.byte())?.ok_or_else(|| self.wrong("varint longer than 64 bits"))
     }
 
-    /// Bytes behind a varint length; -1 is null.
+    /// Reads a byte string with a varint length prefix. A length of -1 means null.
     pub(super) fn varint_bytes(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
         match self.varint()? {
             -1 => Ok(None),
@@ -75,17 +75,17 @@ impl<'a> Cursor<'a> {
     }
 
     pub(super) fn finish(&self) -> Result<(), Malformed> {
-        if self.remaining() == 0 { Ok(()) } else { Err(self.wrong("bytes left")) }
+        if self.remaining() == 0 { Ok(()) } else { Err(self.wrong("unexpected trailing bytes")) }
     }
 }
 
-/// A zigzag number of one to five bytes, seven bits each, lowest first; `None` if it has more bits.
+/// Reads a zigzag varint of one to five bytes. Returns `None` if the value exceeds 32 bits.
 #[inline]
 pub(super) fn read_varint<E>(mut byte: impl FnMut() -> Result<u8, E>) -> Result<Option<i32>, E> {
     let mut value = 0u32;
     for shift in (0..35).step_by(7) {
         let next = byte()?;
-        // The fifth byte has room for four bits.
+        // Only the low four bits of the fifth byte fit in a 32-bit value.
         if shift == 28 && next > 0x0f {
             break;
         }
@@ -97,7 +97,7 @@ pub(super) fn read_varint<E>(mut byte: impl FnMut() -> Result<u8, E>) -> Result<
     Ok(None)
 }
 
-/// A zigzag number of one to ten bytes; `None` if it has more bits.
+/// Reads a zigzag varlong of one to ten bytes. Returns `None` if the value exceeds 64 bits.
 #[inline]
 pub(super) fn read_varlong<E>(mut byte: impl FnMut() -> Result<u8, E>) -> Result<Option<i64>, E> {
     let mut value = 0u64;

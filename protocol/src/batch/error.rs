@@ -1,4 +1,4 @@
-//! Why a client's batch is refused, in the words of the Produce response. Pure.
+//! Batch validation errors, in the form in which the Produce response reports them.
 
 use std::borrow::Cow;
 
@@ -6,29 +6,30 @@ use thiserror::Error;
 
 use crate::api::error::ErrorCode;
 
-/// One record that is at fault: an entry of `record_errors` (Produce response v8+).
+/// An error in a single record, reported in `record_errors` (Produce response v8 and later).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordFault {
-    /// Index of the record in the batch.
+    /// The index of the record within the batch.
     pub batch_index: i32,
-    /// What is wrong with it.
+    /// The reason why the record was rejected.
     pub message: String,
 }
 
-/// A refused batch. Nothing of it was kept.
+/// The reason why a batch was rejected. None of its records are appended.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{message}")]
 pub struct BatchError {
-    /// Kafka's code: CORRUPT_MESSAGE (the client may send the bytes again), MESSAGE_TOO_LARGE (clients split the batch),
-    /// INVALID_TIMESTAMP, UNSUPPORTED_COMPRESSION_TYPE or INVALID_RECORD (final).
+    /// The error code: `CORRUPT_MESSAGE` (the client may retry), `MESSAGE_TOO_LARGE` (the client may split the batch),
+    /// or one of the non-retriable codes `INVALID_TIMESTAMP`, `UNSUPPORTED_COMPRESSION_TYPE` and `INVALID_RECORD`.
     pub code: ErrorCode,
-    /// The response's `error_message`.
+    /// The text for the `error_message` field of the response.
     pub message: Cow<'static, str>,
-    /// Single records at fault, in order; empty if the batch as a whole is. At most [`RECORD_FAULTS_MAX`].
+    /// Up to [`RECORD_ERRORS_MAX`] errors of individual records, in batch order. Empty if the error concerns the whole
+    /// batch.
     pub records: Vec<RecordFault>,
 }
 
-/// Faults named in one answer; the records after that stay unnamed, so that a hostile batch earns a small answer.
+/// The maximum number of record errors reported per batch, so that a malicious batch cannot cause a large response.
 pub const RECORD_FAULTS_MAX: usize = 100;
 
 impl BatchError {

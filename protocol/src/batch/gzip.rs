@@ -1,19 +1,19 @@
-//! The members of a gzip stream, one after another, as far as there may be some.
+//! Reads a gzip stream with a limited number of members.
 //!
-//! Every producer we know writes one member a batch; Java reads several as one stream, and so do we. Each member costs a new
-//! decompressor, 20 bytes of input are enough for one that puts out nothing: without a bound a megabyte of such members
-//! keeps a core busy for a third of a second. Pure.
+//! All known producers write one member per batch, but the Java client reads concatenated members as one stream, so
+//! Sakia does too. Each member needs a new decoder, and an empty member is only 20 bytes long. Without a limit, one
+//! megabyte of empty members would occupy a core for a third of a second.
 
 use std::io::{self, Read};
 
 use flate2::bufread::GzDecoder;
 
-/// Members of one stream. At the bound the stream is refused.
+/// The maximum number of members in a stream. A stream with more members is rejected.
 const MEMBERS_MAX: usize = 64;
 
-/// Reader of a gzip stream.
+/// A decoder for concatenated gzip members.
 pub(super) struct GzipMembers<'a> {
-    /// The member being read; `None` at the end of the stream.
+    /// The decoder for the current member, or `None` at the end of the stream.
     member: Option<Box<GzDecoder<&'a [u8]>>>,
     begun: usize,
 }
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_members_are_one_stream_and_many_are_refused() {
+    fn concatenated_members_are_accepted_up_to_limit() {
         let member = compress(Compression::Gzip, b"part,");
         let empty = compress(Compression::Gzip, b"");
         let few = [member.repeat(2), empty.repeat(MEMBERS_MAX - 3), member.clone()].concat();
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_member_are_refused() {
+    fn trailing_garbage_is_rejected() {
         let packed = [compress(Compression::Gzip, b"whole"), b"rest".to_vec()].concat();
         assert!(decompress(Compression::Gzip, &packed, 100).is_err());
     }

@@ -1,9 +1,9 @@
-//! The 61 bytes in front of every record batch (version 2, the only one we store).
+//! The 61-byte header of a v2 record batch, the only format that Sakia stores.
 //!
 //! ```text
 //!  0  base_offset          i64
 //!  8  batch_length         i32   bytes after this field: whole batch - 12
-//! 12  leader_epoch         i32   outside the CRC, so the leader may stamp it
+//! 12  leader_epoch         i32   not covered by the CRC, so the leader can set it
 //! 16  magic                i8    = 2
 //! 17  crc                  u32   CRC-32C over 21..end
 //! 21  attributes           i16   bits 0-2 codec, 3 LogAppendTime, 4 transactional, 5 control, 6 delete horizon
@@ -16,29 +16,29 @@
 //! 57  record_count         i32
 //! 61  records, compressed as one block if a codec is set
 //! ```
-//! All big-endian. Source: Kafka's RecordBatch. Pure.
+//! All fields are big-endian. The layout is that of Kafka's `RecordBatch`.
 //!
-//! Invariant: a parsed header has non-negative offsets, a length of at least 61, and a range of offsets at least as
-//! wide as its count of records. It says nothing about the CRC.
+//! A parsed header has non-negative offsets, a length of at least 61 bytes, and an offset range at least as large as
+//! its record count. Parsing does not verify the CRC.
 
 use thiserror::Error;
 
 use super::compression::Compression;
 use crate::ids::{LeaderEpoch, Offset, OffsetDelta, ProducerEpoch, ProducerId};
 
-/// Bytes in front of the records.
+/// The size of the batch header in bytes.
 pub const HEADER_LEN: usize = 61;
-/// Bytes up to and including `batch_length`.
+/// The size of the header prefix up to and including `batch_length`.
 pub const LENGTH_END: usize = 12;
-/// First byte under the CRC.
+/// The position of the first byte that the CRC covers.
 pub const CRC_START: usize = 21;
-/// The only batch format that is stored.
+/// The magic byte of the only supported batch format.
 pub const MAGIC: i8 = 2;
-/// The wire's "no timestamp", in milliseconds.
+/// The timestamp value that means "no timestamp".
 pub const NO_TIMESTAMP_MS: i64 = -1;
 
 pub(super) mod at {
-    //! Byte positions of the fields.
+    //! Byte positions of the header fields.
     pub(crate) const BASE_OFFSET: usize = 0;
     pub(crate) const LENGTH: usize = 8;
     pub(crate) const LEADER_EPOCH: usize = 12;
@@ -59,113 +59,113 @@ const LOG_APPEND_TIME: i16 = 1 << 3;
 const TRANSACTIONAL: i16 = 1 << 4;
 const CONTROL: i16 = 1 << 5;
 
-/// Why 61 bytes are not the header of a batch.
+/// An error from parsing a batch header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum HeaderError {
-    /// Fewer than 61 bytes are here.
-    #[error("{have} bytes are no batch header, 61 are")]
+    /// The input is shorter than the 61-byte header.
+    #[error("batch header needs 61 bytes, but only {have} are available")]
     Short {
-        /// Bytes that are here.
+        /// The number of bytes available.
         have: usize,
     },
-    /// The length field leaves no room for a header.
-    #[error("batch length {0} is below a header's 49")]
+    /// The batch length is too small to cover the rest of the header.
+    #[error("batch length {0} is below the minimum of 49")]
     Length(i32),
-    /// Another format, or not a batch.
-    #[error("magic {0} is not 2")]
+    /// The input uses another message format or is not a batch.
+    #[error("unsupported magic {0}, expected 2")]
     Magic(i8),
-    /// Negative, or the batch would end beyond the largest offset.
-    #[error("base offset {base} with last offset delta {delta} is no range of offsets")]
+    /// The base offset or last offset delta is negative, or their sum overflows.
+    #[error("invalid offset range: base offset {base}, last offset delta {delta}")]
     Offsets {
-        /// Base offset as read.
+        /// The value of the `base_offset` field.
         base: i64,
-        /// Last offset delta as read.
+        /// The value of the `last_offset_delta` field.
         delta: i32,
     },
-    /// Negative, or more records than offsets.
-    #[error("{count} records in {offsets} offsets")]
+    /// The record count is negative or exceeds the number of offsets.
+    #[error("invalid record count {count} for a batch that spans {offsets} offsets")]
     Count {
-        /// Record count as read.
+        /// The value of the `record_count` field.
         count: i32,
-        /// Offsets the batch covers.
+        /// The number of offsets that the batch spans.
         offsets: i64,
     },
-    /// A codec nobody has defined.
-    #[error("compression codec {0} is not defined")]
+    /// The attributes specify an unknown compression codec.
+    #[error("unknown compression codec {0}")]
     Compression(u8),
-    /// A producer id without an epoch.
-    #[error("producer {id} has epoch {epoch}")]
+    /// The batch has a producer ID but a negative producer epoch.
+    #[error("producer {id} has invalid epoch {epoch}")]
     Producer {
-        /// Producer id as read.
+        /// The value of the `producer_id` field.
         id: i64,
-        /// Producer epoch as read.
+        /// The value of the `producer_epoch` field.
         epoch: i16,
     },
 }
 
-/// Who gave the records their time.
+/// Specifies whether the producer or the broker assigned the record timestamps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimestampType {
-    /// The client; each record has its own.
+    /// The producer assigned a timestamp to each record.
     CreateTime,
-    /// The broker; every record has the batch's max timestamp.
+    /// The broker assigned the timestamp. Every record has the max timestamp of the batch.
     LogAppendTime,
 }
 
-/// The 16 attribute bits of a batch. Any pattern is valid except an undefined codec, which parsing refuses.
+/// The 16 attribute bits of a batch. Header parsing accepts any value except one with an unknown codec.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Attributes(i16);
 
 impl Attributes {
-    /// From the wire's bits; the codec is checked where a header is parsed.
+    /// Wraps the raw bits without validation. [`BatchHeader::parse`] validates the codec.
     #[must_use]
     pub const fn from_bits(bits: i16) -> Self {
         Self(bits)
     }
 
-    /// The wire's bits.
+    /// Returns the raw bits.
     #[must_use]
     pub const fn bits(self) -> i16 {
         self.0
     }
 
-    /// The codec, `None` if nobody has defined it.
+    /// Returns the compression codec, or `None` if the codec is unknown.
     #[must_use]
     pub fn compression(self) -> Option<Compression> {
         Compression::from_bits(self.compression_bits())
     }
 
-    /// The three codec bits.
+    /// Returns the three bits that identify the compression codec.
     #[must_use]
     pub fn compression_bits(self) -> u8 {
-        u8::try_from(self.0 & COMPRESSION_BITS).expect("three bits fit")
+        u8::try_from(self.0 & COMPRESSION_BITS).expect("three bits fit in a u8")
     }
 
-    /// Who gave the records their time.
+    /// Returns whether the producer or the broker assigned the timestamps.
     #[must_use]
     pub fn timestamp_type(self) -> TimestampType {
         if self.0 & LOG_APPEND_TIME == 0 { TimestampType::CreateTime } else { TimestampType::LogAppendTime }
     }
 
-    /// Part of a transaction.
+    /// Returns `true` if the batch is part of a transaction.
     #[must_use]
     pub fn is_transactional(self) -> bool {
         self.0 & TRANSACTIONAL != 0
     }
 
-    /// Holds a marker of the broker, not records of a client.
+    /// Returns `true` for a control batch, which contains a broker-written marker instead of client records.
     #[must_use]
     pub fn is_control(self) -> bool {
         self.0 & CONTROL != 0
     }
 
-    /// The same bits with this codec.
+    /// Returns a copy with the codec set to `compression`.
     #[must_use]
     pub fn with_compression(self, compression: Compression) -> Self {
         Self(self.0 & !COMPRESSION_BITS | i16::from(compression.bits()))
     }
 
-    /// The same bits with this source of time.
+    /// Returns a copy with the timestamp type set to `timestamp_type`.
     #[must_use]
     pub fn with_timestamp_type(self, timestamp_type: TimestampType) -> Self {
         match timestamp_type {
@@ -174,60 +174,61 @@ impl Attributes {
         }
     }
 
-    /// The same bits, part of a transaction.
+    /// Returns a copy with the transactional flag set.
     #[must_use]
     pub fn with_transactional(self) -> Self {
         Self(self.0 | TRANSACTIONAL)
     }
 
-    /// The same bits, holding a marker.
+    /// Returns a copy with the control flag set.
     #[must_use]
     pub fn with_control(self) -> Self {
         Self(self.0 | CONTROL)
     }
 }
 
-/// Which idempotent producer wrote a batch, and as which of its batches.
+/// The header fields that identify a batch from an idempotent producer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchProducer {
-    /// Its identity.
+    /// The ID that the cluster assigned to the producer.
     pub id: ProducerId,
-    /// Its incarnation.
+    /// The epoch of the producer when it wrote the batch.
     pub epoch: ProducerEpoch,
-    /// Sequence number of the first record; `None` in markers.
+    /// The sequence number of the first record, or `None` in a control batch.
     pub base_sequence: Option<i32>,
 }
 
-/// The header of one batch, every field typed.
+/// A parsed record batch header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchHeader {
-    /// Offset of the first record (0 in a client's batch).
+    /// The offset of the first record. It is 0 in a batch received from a producer.
     pub base_offset: Offset,
-    /// Bytes of the whole batch, at least 61.
+    /// The size of the batch in bytes, including the 61-byte header.
     pub len: usize,
-    /// Leadership that wrote it; `None` before a leader stamped it.
+    /// The epoch of the leader that appended the batch, or `None` if it has not been assigned yet.
     pub leader_epoch: Option<LeaderEpoch>,
-    /// CRC-32C over bytes 21..len, as read.
+    /// The stored CRC-32C, which covers bytes `21..len`.
     pub crc: u32,
-    /// Codec and kinds.
+    /// The compression codec, timestamp type and flags.
     pub attributes: Attributes,
-    /// Last offset minus base offset; stays when compaction takes records out.
+    /// The last offset minus the base offset. Compaction preserves this value when it removes records.
     pub last_offset_delta: OffsetDelta,
-    /// What the records' timestamps count from, in ms.
+    /// The timestamp in milliseconds to which the timestamp deltas of the records are relative.
     pub base_timestamp_ms: i64,
-    /// Largest timestamp of a record in ms, -1 if there is none.
+    /// The largest record timestamp in milliseconds, or -1 if there is none.
     pub max_timestamp_ms: i64,
-    /// Who wrote it, if idempotent.
+    /// The producer fields, or `None` if the producer is not idempotent.
     pub producer: Option<BatchProducer>,
-    /// Records that are in it.
+    /// The number of records in the batch.
     pub record_count: u32,
 }
 
 impl BatchHeader {
-    /// Reads the header at the start of `bytes`; the records need not be there. No allocation.
+    /// Parses the header at the start of `bytes` without allocating. The records need not be present, and the CRC is
+    /// not verified.
     ///
     /// # Errors
-    /// See [`HeaderError`]; the CRC is not looked at.
+    /// A [`HeaderError`] if `bytes` is shorter than a header or a field is invalid.
     pub fn parse(bytes: &[u8]) -> Result<Self, HeaderError> {
         let header: &[u8; HEADER_LEN] = bytes.first_chunk().ok_or(HeaderError::Short { have: bytes.len() })?;
         let magic = i8::from_be_bytes([header[at::MAGIC]]);
@@ -253,28 +254,28 @@ impl BatchHeader {
         })
     }
 
-    /// The codec of the records.
+    /// Returns the codec with which the records are compressed.
     #[must_use]
     pub fn compression(&self) -> Compression {
-        self.attributes.compression().expect("parsing refuses undefined codecs")
+        self.attributes.compression().expect("parsing rejects unknown codecs")
     }
 
-    /// Offset of the last record the batch covers.
+    /// Returns the last offset that the batch spans.
     #[must_use]
     pub fn last_offset(&self) -> Offset {
         self.base_offset.advance(self.last_offset_delta)
     }
 
-    /// Offset after the batch.
+    /// Returns the first offset after the batch.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
         self.last_offset().next()
     }
 
-    /// The 61 bytes of this header, with `crc` as it stands here.
+    /// Encodes the header. The `crc` field is written as is and not recomputed.
     #[must_use]
     pub fn encode(&self) -> [u8; HEADER_LEN] {
-        let length = i32::try_from(self.len - LENGTH_END).expect("a batch is below 2 GiB");
+        let length = i32::try_from(self.len - LENGTH_END).expect("batch must be smaller than 2 GiB");
         let producer = self.producer;
         let mut out = [0; HEADER_LEN];
         put(&mut out, at::BASE_OFFSET, self.base_offset.get().to_be_bytes());
@@ -283,7 +284,7 @@ impl BatchHeader {
         put(&mut out, at::MAGIC, MAGIC.to_be_bytes());
         put(&mut out, at::CRC, self.crc.to_be_bytes());
         put(&mut out, at::ATTRIBUTES, self.attributes.0.to_be_bytes());
-        let delta = i32::try_from(self.last_offset_delta.get()).expect("read from, and checked to fit, an i32");
+        let delta = i32::try_from(self.last_offset_delta.get()).expect("last offset delta must fit in an i32");
         put(&mut out, at::LAST_OFFSET_DELTA, delta.to_be_bytes());
         put(&mut out, at::BASE_TIMESTAMP, self.base_timestamp_ms.to_be_bytes());
         put(&mut out, at::MAX_TIMESTAMP, self.max_timestamp_ms.to_be_bytes());
@@ -309,7 +310,7 @@ fn offsets(header: &[u8; HEADER_LEN]) -> Result<(Offset, OffsetDelta), HeaderErr
     let base = read_i64(header, at::BASE_OFFSET);
     let delta = read_i32(header, at::LAST_OFFSET_DELTA);
     let wrong = HeaderError::Offsets { base, delta };
-    // The offset after the batch must exist too, hence the +1.
+    // Add 1 because the offset after the batch must be representable too.
     base.checked_add(i64::from(delta)).and_then(|last| last.checked_add(1)).ok_or(wrong)?;
     let delta = OffsetDelta::from_wire(i64::from(delta)).ok_or(wrong)?;
     Ok((Offset::from_wire(base).ok_or(wrong)?, delta))
@@ -328,7 +329,7 @@ fn producer(header: &[u8; HEADER_LEN]) -> Result<Option<BatchProducer>, HeaderEr
 fn record_count(header: &[u8; HEADER_LEN], last_delta: OffsetDelta) -> Result<u32, HeaderError> {
     let count = read_i32(header, at::RECORD_COUNT);
     let offsets = last_delta.get() + 1;
-    // Compaction keeps a batch whose records are all gone, so a count of 0 is stored truth.
+    // A count of 0 is valid in a stored batch, because compaction can remove all of its records and keep the header.
     let valid = u32::try_from(count).ok().filter(|&count| i64::from(count) <= offsets);
     valid.ok_or(HeaderError::Count { count, offsets })
 }
@@ -350,7 +351,7 @@ pub(super) fn read_i64(header: &[u8; HEADER_LEN], position: usize) -> i64 {
 }
 
 fn field<const N: usize>(header: &[u8; HEADER_LEN], position: usize) -> [u8; N] {
-    *header[position..].first_chunk().expect("the fields lie inside the header")
+    *header[position..].first_chunk().expect("field must lie within the header")
 }
 
 pub(super) fn put<const N: usize>(header: &mut [u8; HEADER_LEN], position: usize, value: [u8; N]) {

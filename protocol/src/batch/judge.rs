@@ -1,9 +1,7 @@
-//! Which records of a well-formed batch a topic takes.
+//! Validates the individual records of a produced batch. This is the last check before the append.
 //!
-//! Path: the last check before a batch may be appended; drives the walk. Pure.
-//!
-//! A record that breaks the format refuses the batch at once. A record that only breaks a rule of the topic is noted
-//! and the walk goes on, so that the answer can name all of them; the batch is refused at the end.
+//! A malformed record rejects the batch immediately. A record that only violates a topic rule is noted and validation
+//! continues, so that the response can list all such records. The batch is then rejected at the end.
 
 use super::check::{CheckLimits, NullKeys};
 use super::error::{BatchError, RECORD_FAULTS_MAX, RecordFault};
@@ -11,7 +9,7 @@ use super::header::{BatchHeader, NO_TIMESTAMP_MS, TimestampType};
 use super::walk::{Damage, RecordShape, Source, record};
 use crate::api::error::ErrorCode;
 
-/// A rule of the topic that one record breaks.
+/// A violation of a topic rule by a well-formed record.
 enum Fault {
     NullKey,
     LogAppendTime,
@@ -19,7 +17,7 @@ enum Fault {
     Timestamp(i64),
 }
 
-/// Walks all records, and returns the largest of their timestamps; -1 if none has one.
+/// Validates all records and returns their largest timestamp, or -1 if no record has one.
 pub(super) fn judge_records<S: Source>(
     mut source: S,
     header: &BatchHeader,
@@ -30,7 +28,7 @@ pub(super) fn judge_records<S: Source>(
     for index in 0..header.record_count {
         let shape = record(&mut source).map_err(|damage| refuse(damage, index))?;
         if i64::from(shape.offset_delta) != i64::from(index) {
-            let message = format!("offset delta is {}, must be {index}", shape.offset_delta);
+            let message = format!("offset delta is {}, expected {index}", shape.offset_delta);
             return Err(at_record(index, &message));
         }
         match judge(&shape, header, limits) {
@@ -42,7 +40,7 @@ pub(super) fn judge_records<S: Source>(
     if noted.count == 0 { Ok(max_timestamp_ms) } else { Err(noted.into_error()) }
 }
 
-/// The record's timestamp, if the topic takes it. The key is looked at first, as in Kafka.
+/// Checks one record against the topic's rules and returns its timestamp. As in Kafka, the key is checked first.
 fn judge(shape: &RecordShape, header: &BatchHeader, limits: &CheckLimits) -> Result<i64, Fault> {
     if !shape.has_key && limits.null_keys == NullKeys::Refused {
         return Err(Fault::NullKey);
@@ -73,7 +71,7 @@ impl Noted {
     }
 
     fn into_error(self) -> BatchError {
-        // One wrong time decides the code of the whole answer, as in Kafka.
+        // As in Kafka, a single invalid timestamp determines the error code for the whole batch.
         let (code, message) = if self.wrong_time {
             let message = "one or more records have been rejected due to invalid timestamp".into();
             (ErrorCode::InvalidTimestamp, message)
@@ -90,19 +88,19 @@ impl Fault {
         match self {
             Self::NullKey => "compacted topic cannot accept message without key".to_owned(),
             Self::LogAppendTime => "producer should not set timestamp type to LogAppendTime".to_owned(),
-            Self::Overflow => "timestamp is beyond 64 bits".to_owned(),
-            Self::Timestamp(ms) => format!("timestamp {ms} is out of the topic's range"),
+            Self::Overflow => "timestamp overflows 64 bits".to_owned(),
+            Self::Timestamp(ms) => format!("timestamp {ms} is outside the range allowed for the topic"),
         }
     }
 }
 
-/// The refusal of a batch whose record `index` breaks the format.
+/// Converts a parse error in the record at `index` into the error for the batch.
 pub(super) fn refuse(damage: Damage, index: u32) -> BatchError {
     match damage {
         Damage::TooLarge(error) => BatchError::whole(ErrorCode::MessageTooLarge, error.to_string()),
         Damage::Stream(error) => BatchError::invalid(error.to_string()),
-        Damage::EndOfBatch => BatchError::invalid(format!("batch ends before the end of record {index}")),
-        Damage::BytesLeft => BatchError::invalid("bytes are left after the last record"),
+        Damage::EndOfBatch => BatchError::invalid(format!("batch is truncated in record {index}")),
+        Damage::BytesLeft => BatchError::invalid("unexpected bytes after the last record"),
         Damage::Record(reason) => at_record(index, reason),
     }
 }
@@ -114,5 +112,5 @@ fn at_record(index: u32, reason: &str) -> BatchError {
 }
 
 fn record_fault(index: u32, message: String) -> RecordFault {
-    RecordFault { batch_index: i32::try_from(index).expect("a record count is an i32"), message }
+    RecordFault { batch_index: i32::try_from(index).expect("record index must fit in an i32"), message }
 }

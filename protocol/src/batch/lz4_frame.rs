@@ -1,4 +1,4 @@
-//! One LZ4 frame, as Kafka's own reader accepts it.
+//! Reads and writes a single LZ4 frame, restricted to the features that Kafka's reader supports.
 //!
 //! ```text
 //! 0  magic    u32 = 0x184d2204
@@ -8,11 +8,11 @@
 //! 6  content size u64 if set · header checksum u8 · blocks: length u32 (bit 31 stored as is), bytes, checksum u32 if
 //!    set · end mark u32 = 0 · content checksum u32 if set
 //! ```
-//! Little-endian. Linked blocks and dictionaries are refused, because Java consumers cannot read them.
+//! All fields are little-endian. Linked blocks and dictionaries are rejected because Java consumers cannot read them.
 //!
-//! The frame is walked block by block before it is decompressed: the library's reader takes the end of its input for
-//! the end of the frame, so a cut frame would pass unnoticed. Bytes after the frame are refused, although Kafka ignores them:
-//! no producer writes any, and librdkafka's consumers stay for ever at a batch that has them. Pure.
+//! The block structure is validated before decompression, because the `lz4_flex` decoder treats the end of its input as
+//! the end of the frame and would accept a truncated frame. Bytes after the frame are rejected although Kafka ignores
+//! them: no producer writes them, and librdkafka consumers get stuck on such a batch.
 
 use std::io::{self, Read, Write};
 
@@ -28,7 +28,7 @@ const CONTENT_CHECKSUM: u8 = 1 << 2;
 const RESERVED_OR_DICTIONARY: u8 = 0b11;
 const STORED_AS_IS: u32 = 1 << 31;
 
-/// Reader of one frame.
+/// A decoder for exactly one LZ4 frame.
 pub(super) struct Lz4Frame<'a> {
     reader: FrameDecoder<&'a [u8]>,
     ended: bool,
@@ -38,7 +38,7 @@ impl<'a> Lz4Frame<'a> {
     pub(super) fn new(input: &'a [u8]) -> io::Result<Self> {
         let len = frame_len(input).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
         if len < input.len() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "bytes after the frame"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected bytes after the frame"));
         }
         Ok(Self { reader: FrameDecoder::new(input), ended: false })
     }
@@ -48,28 +48,29 @@ impl<'a> Lz4Frame<'a> {
             return Ok(0);
         }
         let len = self.reader.read(output)?;
-        // Asked again after its end, the library's reader would look for a second frame.
+        // Remember the end, because another read would make the decoder look for a second frame.
         self.ended = len == 0;
-        // It takes a block without content for the end, too; what follows such a one would be seen by nobody but consumers.
+        // The decoder also reports an empty block as the end. Data after such a block would bypass validation but still
+        // reach consumers.
         if self.ended && !self.reader.get_ref().is_empty() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a block without content"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "empty block"));
         }
         Ok(len)
     }
 }
 
-/// Bytes of the frame at the start of `input`.
+/// Validates the block structure of the frame at the start of `input` and returns its length in bytes.
 fn frame_len(input: &[u8]) -> Result<usize, &'static str> {
     let (magic, rest) = split(input)?;
     if u32::from_le_bytes(magic) != MAGIC {
-        return Err("no frame magic");
+        return Err("invalid frame magic");
     }
     let ([flags, block_descriptor], mut rest) = split(rest)?;
     if flags & VERSION_BITS != VERSION_1 || flags & RESERVED_OR_DICTIONARY != 0 {
-        return Err("unknown version or a dictionary");
+        return Err("unsupported frame version or dictionary");
     }
     if flags & INDEPENDENT == 0 {
-        return Err("linked blocks");
+        return Err("linked blocks are not supported");
     }
     let block_len_max: usize = match block_descriptor {
         0x40 => 64 << 10,
@@ -103,11 +104,11 @@ fn frame_len(input: &[u8]) -> Result<usize, &'static str> {
 }
 
 fn split<const N: usize>(bytes: &[u8]) -> Result<([u8; N], &[u8]), &'static str> {
-    bytes.split_first_chunk().map(|(head, rest)| (*head, rest)).ok_or("frame is cut")
+    bytes.split_first_chunk().map(|(head, rest)| (*head, rest)).ok_or("truncated frame")
 }
 
 fn skip(bytes: &[u8], len: usize) -> Result<&[u8], &'static str> {
-    bytes.get(len..).ok_or("frame is cut")
+    bytes.get(len..).ok_or("truncated frame")
 }
 
 pub(super) fn compress(input: &[u8]) -> io::Result<Vec<u8>> {
@@ -122,7 +123,7 @@ mod tests {
     use super::super::compression::{Compression, DecompressError, decompress};
     use super::*;
 
-    /// Of a frame as we write it.
+    /// The header size of a frame written by `compress`.
     const HEADER_LEN: usize = 7;
 
     fn frame(info: FrameInfo, input: &[u8]) -> Vec<u8> {
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn every_block_size_and_checksum_is_read() {
+    fn all_block_sizes_and_checksums_are_supported() {
         let input = b"lz4 blocks of a client, ".repeat(60_000);
         for size in [BlockSize::Max64KB, BlockSize::Max256KB, BlockSize::Max1MB, BlockSize::Max4MB] {
             let info = FrameInfo::new()
@@ -147,14 +148,14 @@ mod tests {
     }
 
     #[test]
-    fn linked_blocks_are_refused_as_kafka_does() {
+    fn linked_blocks_are_rejected() {
         let packed = frame(FrameInfo::new().block_mode(BlockMode::Linked), b"linked");
         let result = decompress(Compression::Lz4, &packed, 1 << 20);
         assert!(matches!(result, Err(DecompressError::Damaged { .. })), "{result:?}");
     }
 
     #[test]
-    fn bytes_after_the_frame_are_refused_even_if_they_are_a_frame() {
+    fn trailing_bytes_and_second_frame_are_rejected() {
         let second = frame(FrameInfo::new().block_mode(BlockMode::Independent), b"second");
         for tail in [&second[..], &[0], &[0; 64]] {
             let packed = [&compress(b"first").unwrap(), tail].concat();
@@ -163,16 +164,16 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_without_its_end_mark_is_refused() {
+    fn frame_without_end_mark_is_rejected() {
         let packed = compress(b"whole").unwrap();
         assert!(decompress(Compression::Lz4, &packed[..packed.len() - 4], 1 << 20).is_err());
     }
 
     #[test]
-    fn nothing_hides_behind_a_block_without_content() {
+    fn data_after_empty_block_is_rejected() {
         let packed = compress(b"whole").unwrap();
         let (blocks, end_mark) = packed.split_at(packed.len() - 4);
-        // One token that stands for nothing, and a block of no bytes that is stored as it is.
+        // The two cases are a compressed block with one empty token and an uncompressed block of length zero.
         for empty in [&[1, 0, 0, 0, 0][..], &[0, 0, 0, 0x80]] {
             let hiding = [blocks, empty, &blocks[HEADER_LEN..], end_mark].concat();
             let result = decompress(Compression::Lz4, &hiding, 1 << 20);

@@ -1,11 +1,15 @@
-//! Record batches, version 2: the unit that is produced, stored, replicated and fetched.
+//! Record batches in format v2, the unit in which records are produced, stored, replicated and fetched.
 //!
-//! Stages of trust, each a type: [`RawBatch`] (a client's bytes) → [`FramedBatch`] (one batch with a header) → [`CheckedBatch`] (all of Kafka's checks passed) →
-//! [`PlacedBatch`] (offset and leader epoch set). Stored bytes come back through [`scan`] (recovery) or
-//! [`check_replicated`] (followers).
+//! A produced batch has a separate type for each validation stage:
 //!
-//! Read `header` (the layout) first, then `check`, `judge` and `walk` (what a client may send), `placed`, `scan`; then
-//! `compression` with `snappy` and `lz4_frame`; `build`, `record` and `records` are for those who look inside. Pure.
+//! 1. [`RawBatch`] holds the bytes that the client sent.
+//! 2. [`FramedBatch`] is known to be exactly one batch with a complete header.
+//! 3. [`CheckedBatch`] has passed all of Kafka's checks.
+//! 4. [`PlacedBatch`] has been assigned a base offset and a leader epoch.
+//!
+//! Stored batches are verified with [`scan()`] during recovery and with [`check_replicated`] on followers.
+//! [`BatchBuilder`] creates batches and [`BatchRecords`] decodes their records. The `header` module documents the byte
+//! layout. This module performs no I/O.
 
 mod build;
 mod check;

@@ -1,10 +1,9 @@
-//! A batch that passed all checks, and the same batch with its place in the log.
+//! Validated batches, and the assignment of their offset, leader epoch and timestamp.
 //!
-//! Path: from the check to the tail chunk. Placing changes the header only: base offset and leader epoch lie outside
-//! the CRC; a time stamped by the broker, or a max timestamp the client left out, lies inside, and then the CRC is
-//! corrected from the 40 changed bytes alone. The body is never read again. Pure.
-//!
-//! Cost: 61 bytes on the stack per placed batch; two multiplications of a CRC (below a microsecond) if time changed.
+//! Placing a batch in the log changes only its header. The CRC does not cover the base offset or the leader epoch. It
+//! does cover the max timestamp and the timestamp type, so when they change the CRC is updated from the 40 covered
+//! header bytes, without reading the body again. That update takes less than a microsecond. The new header is a 61-byte
+//! copy on the stack.
 
 use bytes::{Bytes, BytesMut};
 
@@ -12,7 +11,7 @@ use super::crc;
 use super::header::{BatchHeader, CRC_START, HEADER_LEN, TimestampType};
 use crate::ids::{LeaderEpoch, Offset, OffsetDelta};
 
-/// One whole batch with a right CRC and well-formed records at offsets 0..record_count.
+/// Exactly one batch with a valid CRC and well-formed records at offsets `0..record_count`.
 #[derive(Debug, Clone)]
 pub struct CheckedBatch {
     bytes: Bytes,
@@ -20,53 +19,55 @@ pub struct CheckedBatch {
     max_timestamp_ms: i64,
 }
 
-/// Where the stored batch takes its time from.
+/// Specifies how the timestamp of a batch is set when it is appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StampedTime {
-    /// `CreateTime`: the records keep theirs, and the header's maximum is set to the true one.
+    /// For `CreateTime`: the records keep their timestamps, and the header's max timestamp is set to the largest of
+    /// them.
     FromRecords,
-    /// `LogAppendTime`: all records get this, in ms.
+    /// For `LogAppendTime`: all records get this timestamp, in milliseconds.
     AppendedAt(i64),
 }
 
 impl CheckedBatch {
     pub(super) fn new(bytes: Bytes, header: BatchHeader, max_timestamp_ms: i64) -> Self {
-        assert_eq!(bytes.len(), header.len, "a checked batch is one whole batch");
+        assert_eq!(bytes.len(), header.len, "buffer must contain exactly one batch");
         Self { bytes, header, max_timestamp_ms }
     }
 
-    /// The batch as the client sent it.
+    /// Returns the batch as the client sent it.
     #[must_use]
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Its header as the client sent it.
+    /// Returns the header as the client sent it.
     #[must_use]
     pub fn header(&self) -> &BatchHeader {
         &self.header
     }
 
-    /// Bytes of the whole batch.
+    /// Returns the size of the batch in bytes, including the header.
     #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "a batch is never empty")]
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// How many offsets it takes.
+    /// Returns the number of offsets that the batch occupies.
     #[must_use]
     pub fn offsets(&self) -> OffsetDelta {
         OffsetDelta::new(self.header.last_offset_delta.get() + 1)
     }
 
-    /// Largest timestamp of its records, in ms; -1 if none has one. The header may say otherwise.
+    /// Returns the largest record timestamp in milliseconds, or -1 if there is none. It may differ from the value that
+    /// the client put in the header.
     #[must_use]
     pub fn max_timestamp_ms(&self) -> i64 {
         self.max_timestamp_ms
     }
 
-    /// The batch as it is stored at `base` in leadership `epoch`.
+    /// Returns the batch as it will be stored, with base offset `base` and leader epoch `epoch`.
     #[must_use]
     pub fn place(&self, base: Offset, epoch: LeaderEpoch, time: StampedTime) -> PlacedBatch<'_> {
         let mut header = BatchHeader { base_offset: base, leader_epoch: Some(epoch), ..self.header };
@@ -87,14 +88,15 @@ impl CheckedBatch {
     }
 }
 
-/// The sum of `after ‖ body`, from the sum of `before ‖ body`.
+/// Computes the CRC of `after ‖ body` from the CRC of `before ‖ body`.
 fn recalculate(crc: u32, before: &[u8], after: &[u8], body_len: usize) -> u32 {
-    assert_eq!(before.len(), after.len(), "a header keeps its size");
-    // Equal lengths: what differs between the two sums is what the two heads contribute, body_len bytes further on.
+    assert_eq!(before.len(), after.len(), "header size must not change");
+    // The prefixes have equal length, so the CRCs differ by the XOR of the prefix CRCs, shifted by the body length.
     crc ^ crc::shift(crc::crc32c(before) ^ crc::crc32c(after), body_len)
 }
 
-/// A checked batch with its offset and leader epoch: two ranges that are stored one behind the other.
+/// A validated batch with its offset and leader epoch assigned. It consists of a new header and the borrowed body,
+/// which are stored contiguously.
 #[derive(Debug, Clone)]
 pub struct PlacedBatch<'a> {
     header: BatchHeader,
@@ -103,25 +105,25 @@ pub struct PlacedBatch<'a> {
 }
 
 impl PlacedBatch<'_> {
-    /// The header as stored.
+    /// Returns the header as it will be stored.
     #[must_use]
     pub fn header(&self) -> &BatchHeader {
         &self.header
     }
 
-    /// Its first 61 bytes.
+    /// Returns the encoded header.
     #[must_use]
     pub fn header_bytes(&self) -> &[u8; HEADER_LEN] {
         &self.header_bytes
     }
 
-    /// The bytes after them.
+    /// Returns the encoded records that follow the header.
     #[must_use]
     pub fn body(&self) -> &[u8] {
         self.body
     }
 
-    /// Both as one buffer: one copy.
+    /// Copies the header and the body into one buffer.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.header.len);

@@ -1,36 +1,36 @@
-//! One decoded record, borrowed from the bytes of its batch.
+//! Decodes individual records, borrowing from the bytes of their batch.
 //!
-//! Headers stay an ordered list that may repeat a key: producers rely on both. Pure.
+//! Record headers are an ordered list in which a key may repeat. Producers rely on both properties.
 
 use bytes::BufMut;
 
 use super::cursor::{Cursor, Malformed};
 
-/// One record; nothing in it is copied.
+/// A decoded record that borrows its key, value and headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// Its distance from the batch's base offset.
+    /// The offset of the record relative to the base offset of the batch.
     pub offset_delta: i32,
-    /// Its distance from the batch's base timestamp in ms.
+    /// The timestamp in milliseconds relative to the base timestamp of the batch.
     pub timestamp_delta: i64,
-    /// Its key; null and empty differ.
+    /// The key. A null key (`None`) is distinct from an empty key.
     pub key: Option<&'a [u8]>,
-    /// Its value; null is a tombstone.
+    /// The value, or `None` for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// Its headers in order.
+    /// The headers, in their original order.
     pub headers: Headers<'a>,
 }
 
-/// A header of one record.
+/// A key-value header attached to a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header<'a> {
-    /// Its key: text by convention, any bytes in truth.
+    /// The key. It is UTF-8 by convention, but this is not enforced.
     pub key: &'a [u8],
-    /// Its value.
+    /// The value, or `None` for a null value.
     pub value: Option<&'a [u8]>,
 }
 
-/// The headers of one record, in order: iterates without allocation over bytes that were checked.
+/// The validated headers of a record, which can be iterated in order without allocating.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Headers<'a> {
     count: usize,
@@ -38,7 +38,7 @@ pub struct Headers<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// Reads the record at the cursor and moves it behind the record.
+    /// Decodes the record at the cursor and advances the cursor past it.
     pub(super) fn read(cursor: &mut Cursor<'a>) -> Result<Self, Malformed> {
         let len = usize::try_from(cursor.varint()?).map_err(|_| cursor.wrong("negative record length"))?;
         let mut body = Cursor::new(cursor.take(len)?);
@@ -54,13 +54,13 @@ impl<'a> Record<'a> {
 }
 
 impl<'a> Headers<'a> {
-    /// How many there are.
+    /// Returns the number of headers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there are none.
+    /// Returns `true` if the record has no headers.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
@@ -69,7 +69,7 @@ impl<'a> Headers<'a> {
     fn read(cursor: &mut Cursor<'a>) -> Result<Self, Malformed> {
         let count = usize::try_from(cursor.varint()?).map_err(|_| cursor.wrong("negative header count"))?;
         if count > cursor.remaining() / 2 {
-            return Err(cursor.wrong("more headers than bytes"));
+            return Err(cursor.wrong("header count exceeds the record size"));
         }
         let mut ahead = cursor.clone();
         for _ in 0..count {
@@ -89,7 +89,7 @@ impl<'a> IntoIterator for Headers<'a> {
     }
 }
 
-/// See [`Headers`].
+/// An iterator over [`Headers`].
 pub struct HeadersIter<'a> {
     cursor: Cursor<'a>,
     left: usize,
@@ -100,7 +100,7 @@ impl<'a> Iterator for HeadersIter<'a> {
 
     fn next(&mut self) -> Option<Header<'a>> {
         self.left = self.left.checked_sub(1)?;
-        Some(Header::read(&mut self.cursor).expect("all headers were read once when the record was"))
+        Some(Header::read(&mut self.cursor).expect("headers were validated when the record was decoded"))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -122,17 +122,17 @@ pub(super) fn put_varint(out: &mut Vec<u8>, value: i32) {
 pub(super) fn put_varlong(out: &mut Vec<u8>, value: i64) {
     let mut rest = ((value << 1) ^ (value >> 63)).cast_unsigned();
     while rest >= 0x80 {
-        out.put_u8(u8::try_from(rest & 0x7f).expect("seven bits fit") | 0x80);
+        out.put_u8(u8::try_from(rest & 0x7f).expect("seven bits fit in a u8") | 0x80);
         rest >>= 7;
     }
-    out.put_u8(u8::try_from(rest).expect("seven bits fit"));
+    out.put_u8(u8::try_from(rest).expect("seven bits fit in a u8"));
 }
 
 pub(super) fn put_varint_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
     match bytes {
         None => put_varint(out, -1),
         Some(bytes) => {
-            put_varint(out, i32::try_from(bytes.len()).expect("a batch is below 2 GiB"));
+            put_varint(out, i32::try_from(bytes.len()).expect("field must be smaller than 2 GiB"));
             out.extend_from_slice(bytes);
         }
     }

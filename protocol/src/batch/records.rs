@@ -1,9 +1,8 @@
-//! The records inside stored batches, for the few places that look into them: coordinators replaying their topics,
-//! offset lookup by time, tools, tests.
+//! Iterates over the records of stored batches, for coordinator log replay, offset lookup by timestamp, tools and
+//! tests.
 //!
-//! Path: from bytes read off the log (their CRC was checked on the way in) to borrowed records. Pure.
-//!
-//! Cost: no copy of an uncompressed batch; a compressed one is decompressed whole into one buffer under a bound.
+//! The CRC is not verified here, because it was checked when the batch was appended. An uncompressed batch is read in
+//! place. A compressed batch is decompressed in full into one size-limited buffer.
 
 use std::borrow::Cow;
 
@@ -15,29 +14,29 @@ use super::header::{BatchHeader, HEADER_LEN, HeaderError, TimestampType};
 use super::record::Record;
 use crate::ids::Offset;
 
-/// Why records cannot be read.
+/// An error from reading the records of a batch.
 #[derive(Debug, Error)]
 pub enum RecordsError {
-    /// The bytes end inside the batch.
-    #[error("batch has {have} bytes of {need}")]
+    /// The input ends in the middle of the batch.
+    #[error("truncated batch: {have} of {need} bytes available")]
     Torn {
-        /// Bytes that are here.
+        /// The number of bytes available.
         have: usize,
-        /// Bytes of the whole batch.
+        /// The size of the complete batch in bytes.
         need: usize,
     },
-    /// No batch header.
+    /// The batch header is invalid.
     #[error(transparent)]
     Header(#[from] HeaderError),
-    /// The codec's reader gave up, or its output is over the bound.
+    /// Decompression failed or exceeded the size limit.
     #[error(transparent)]
     Decompress(#[from] DecompressError),
-    /// A record does not follow the format, or bytes are left after the last.
-    #[error("records of the batch: {0}")]
+    /// A record is malformed, or bytes follow the last record.
+    #[error("malformed record: {0}")]
     Malformed(#[from] Malformed),
 }
 
-/// The records of one batch, decompressed.
+/// The decompressed records of one batch.
 #[derive(Debug)]
 pub struct BatchRecords<'a> {
     header: BatchHeader,
@@ -45,30 +44,31 @@ pub struct BatchRecords<'a> {
 }
 
 impl<'a> BatchRecords<'a> {
-    /// Opens the batch at the start of `bytes`; what follows it is not looked at. The CRC is not checked.
+    /// Parses and decompresses the batch at the start of `bytes`, ignoring any bytes after it. The CRC is not verified.
     ///
     /// # Errors
-    /// See [`RecordsError`]; more than `output_len_max` bytes after decompression are one.
+    /// A [`RecordsError`] if the batch is truncated, has an invalid header, fails to decompress, or decompresses to
+    /// more than `output_len_max` bytes.
     pub fn open(bytes: &'a [u8], output_len_max: usize) -> Result<Self, RecordsError> {
         let header = BatchHeader::parse(bytes)?;
         let batch = bytes.get(..header.len).ok_or(RecordsError::Torn { have: bytes.len(), need: header.len })?;
         let body = &batch[HEADER_LEN..];
         let body = match header.compression() {
             Compression::None => Cow::Borrowed(body),
-            // Compaction may leave a batch without records, and then there is no stream either.
+            // Compaction can leave a batch without records, and such a batch has no compressed stream.
             _ if header.record_count == 0 => Cow::Borrowed(&[][..]),
             codec => Cow::Owned(decompress(codec, body, output_len_max)?),
         };
         Ok(Self { header, body })
     }
 
-    /// The batch's header.
+    /// Returns the batch header.
     #[must_use]
     pub fn header(&self) -> &BatchHeader {
         &self.header
     }
 
-    /// Its records in order. The last item is an error if the bytes do not hold what the header says.
+    /// Iterates over the records in order. If the body does not match the header, the last item is an error.
     #[must_use]
     pub fn iter(&self) -> RecordsIter<'_> {
         RecordsIter { header: &self.header, cursor: Cursor::new(&self.body), left: self.header.record_count }
@@ -84,18 +84,18 @@ impl<'a> IntoIterator for &'a BatchRecords<'_> {
     }
 }
 
-/// A record with its offset and its time.
+/// A record with its absolute offset and timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlacedRecord<'a> {
-    /// Its offset.
+    /// The offset of the record in the partition.
     pub offset: Offset,
-    /// Its time in ms: its own, or the batch's if the broker stamped it.
+    /// The timestamp in milliseconds. With `LogAppendTime`, this is the max timestamp of the batch.
     pub timestamp_ms: i64,
-    /// Key, value, headers.
+    /// The decoded key, value and headers.
     pub record: Record<'a>,
 }
 
-/// See [`BatchRecords::iter`].
+/// The iterator returned by [`BatchRecords::iter`].
 pub struct RecordsIter<'a> {
     header: &'a BatchHeader,
     cursor: Cursor<'a>,
@@ -109,15 +109,16 @@ impl<'a> RecordsIter<'a> {
             self.cursor.finish()?;
         }
         let offset = self.header.base_offset.get().checked_add(i64::from(record.offset_delta));
-        let offset = offset.and_then(Offset::from_wire).ok_or_else(|| self.cursor.wrong("record without an offset"))?;
+        let offset =
+            offset.and_then(Offset::from_wire).ok_or_else(|| self.cursor.wrong("record offset is out of range"))?;
         if record.offset_delta < 0 || offset > self.header.last_offset() {
-            return Err(self.cursor.wrong("offset delta outside the batch"));
+            return Err(self.cursor.wrong("offset delta is outside the batch"));
         }
         let timestamp_ms = match self.header.attributes.timestamp_type() {
             TimestampType::LogAppendTime => Some(self.header.max_timestamp_ms),
             TimestampType::CreateTime => self.header.base_timestamp_ms.checked_add(record.timestamp_delta),
         };
-        let timestamp_ms = timestamp_ms.ok_or_else(|| self.cursor.wrong("timestamp is beyond 64 bits"))?;
+        let timestamp_ms = timestamp_ms.ok_or_else(|| self.cursor.wrong("timestamp overflows 64 bits"))?;
         Ok(PlacedRecord { offset, timestamp_ms, record })
     }
 }
@@ -135,10 +136,10 @@ impl<'a> Iterator for RecordsIter<'a> {
     }
 }
 
-/// Calls `each` for every record of the whole batches in `bytes`, control batches left out.
+/// Calls `each` for every record of the batches in `bytes`, skipping control batches.
 ///
 /// # Errors
-/// The first batch that cannot be read; records before it were seen.
+/// A [`RecordsError`] for the first batch that cannot be read. `each` has been called for all preceding records.
 pub fn for_each_record(
     mut bytes: &[u8],
     output_len_max: usize,

@@ -1,10 +1,11 @@
-//! Whole batches in bytes that were stored or replicated: header sane, CRC right, offsets ascending.
+//! Scans stored or replicated bytes for complete batches with valid headers, matching CRCs and ascending offsets.
 //!
-//! Path: a follower runs it over what a leader or a bucket gave it; recovery runs it over the end of a segment, where
-//! it says where the good bytes end and why. [`headers`] is the same step without the CRC pass, for bytes whose check
-//! lies behind them. Pure.
+//! Followers scan the data that they receive from the leader or the object store. Log recovery scans the end of a
+//! segment to find where the valid data ends and why. [`headers`] skips CRC verification and is meant for data that was
+//! verified earlier.
 //!
-//! Cost: one CRC pass, no allocation. The sum over several batches, which an object needs, is combined for who asks ([`slice_crc`]).
+//! A scan makes one CRC pass and does not allocate. [`slice_crc`] combines the CRCs of consecutive batches into the
+//! checksum that a WAL object needs.
 
 use thiserror::Error;
 
@@ -12,58 +13,58 @@ use super::crc;
 use super::header::{BatchHeader, CRC_START, HEADER_LEN, HeaderError};
 use crate::ids::Offset;
 
-/// One verified batch.
+/// A batch returned by a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredBatch<'a> {
-    /// Its header.
+    /// The parsed batch header.
     pub header: BatchHeader,
-    /// Where it starts in the scanned bytes.
+    /// The byte position of the batch in the scanned input.
     pub position: usize,
-    /// The whole batch.
+    /// The encoded batch, including its header.
     pub bytes: &'a [u8],
 }
 
-/// Why a scan ended. Ordered by what the caller does next.
+/// The reason why a scan stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ScanEnd {
-    /// Nothing follows the last batch.
-    #[error("end of bytes")]
+    /// The input ends exactly after the last batch.
+    #[error("end of input")]
     Complete,
-    /// The next batch is here in part: read on, or cut it off if there is no more.
-    #[error("next batch has {have} bytes of {need}")]
+    /// The next batch is incomplete. The caller should read more data, or truncate here if there is none.
+    #[error("truncated batch: {have} of {need} bytes available")]
     Torn {
-        /// Bytes that are here.
+        /// The number of bytes available.
         have: usize,
-        /// Bytes that are needed, as far as they are known: at least a length field.
+        /// The size of the batch, or the size of a header if the header itself is incomplete.
         need: usize,
     },
-    /// Zeros where a batch would be: space that was never written.
-    #[error("zeros where a batch would be")]
+    /// The next batch position contains zeros, which indicates space that was never written.
+    #[error("found zeros instead of a batch header")]
     Zeros,
-    /// No batch header.
-    #[error("no batch: {0}")]
+    /// The next batch has an invalid header.
+    #[error("invalid batch header: {0}")]
     Header(HeaderError),
-    /// The CRC does not match the bytes.
-    #[error("batch at offset {base} states crc {stated:08x}, its bytes have {computed:08x}")]
+    /// The stored CRC does not match the contents of the batch.
+    #[error("CRC mismatch in batch at offset {base}: stored {stated:08x}, computed {computed:08x}")]
     Crc {
-        /// Its base offset.
+        /// The base offset of the batch.
         base: Offset,
-        /// CRC in the header.
+        /// The CRC stored in the header.
         stated: u32,
-        /// CRC of the bytes.
+        /// The CRC computed from the contents.
         computed: u32,
     },
-    /// The batch starts before the end of the one before it.
-    #[error("batch at offset {base} follows one that ends at {expected}")]
+    /// The offsets of the batch overlap or precede those of the previous batch.
+    #[error("out-of-order batch: base offset {base} is below the expected offset {expected}")]
     Offsets {
-        /// Its base offset.
+        /// The base offset of the batch.
         base: Offset,
-        /// Smallest offset it may have.
+        /// The lowest valid base offset.
         expected: Offset,
     },
 }
 
-/// Iterator over the verified batches at the start of some bytes; stops at the first that is not whole and right.
+/// An iterator over the batches in a buffer that stops at the first incomplete or invalid batch.
 #[derive(Debug, Clone)]
 pub struct Scan<'a> {
     bytes: &'a [u8],
@@ -79,46 +80,45 @@ enum CrcPass {
     Behind,
 }
 
-/// Scans stored bytes, verifying each batch.
+/// Scans `bytes`, verifying the header, CRC and offsets of each batch.
 #[must_use]
 pub fn scan(bytes: &[u8]) -> Scan<'_> {
     Scan { bytes, position: 0, next_offset: None, crc_pass: CrcPass::Verified, end: None }
 }
 
-/// Steps over stored bytes by their headers alone: for bytes that were verified before they came here.
+/// Scans `bytes` without verifying CRCs. Use this only for data that has already been verified.
 #[must_use]
 pub fn headers(bytes: &[u8]) -> Scan<'_> {
     Scan { crc_pass: CrcPass::Behind, ..scan(bytes) }
 }
 
-/// Whole verified batches and nothing else, as replicas send them.
+/// Scans replicated data, which must consist entirely of complete, valid batches.
 ///
-/// # Errors
-/// The iterator's last item is an error if anything but whole, right batches is in `bytes`.
+/// If `bytes` contains anything else, the last item of the iterator is an error.
 pub fn check_replicated(bytes: &[u8]) -> Replicated<'_> {
     Replicated { scan: scan(bytes), reported: None }
 }
 
 impl<'a> Scan<'a> {
-    /// Bytes of whole batches so far.
+    /// Returns the total size in bytes of the batches returned so far.
     #[must_use]
     pub fn position(&self) -> usize {
         self.position
     }
 
-    /// Offset after the last batch so far; `None` before the first.
+    /// Returns the offset after the last batch returned, or `None` before the first batch.
     #[must_use]
     pub fn next_offset(&self) -> Option<Offset> {
         self.next_offset
     }
 
-    /// Why it ended; `None` while it has not.
+    /// Returns the reason why the scan stopped, or `None` if it has not stopped yet.
     #[must_use]
     pub fn end(&self) -> Option<ScanEnd> {
         self.end
     }
 
-    /// Runs to the end and says why it is one.
+    /// Consumes the remaining batches and returns the reason why the scan stopped.
     pub fn finish(&mut self) -> ScanEnd {
         while self.next().is_some() {}
         self.end.expect("the iterator sets the end before it returns None")
@@ -166,20 +166,20 @@ impl<'a> Iterator for Scan<'a> {
     }
 }
 
-/// The header, or why there is none: a header that is cut is told from one that is wrong.
+/// Parses the next header, distinguishing a truncated header and unwritten space from an invalid header.
 fn whole_header(rest: &[u8]) -> Result<BatchHeader, ScanEnd> {
     if rest.len() < HEADER_LEN {
         let torn = ScanEnd::Torn { have: rest.len(), need: HEADER_LEN };
         return Err(if rest.iter().all(|&byte| byte == 0) { ScanEnd::Zeros } else { torn });
     }
-    // A batch of ours never has length 0, so these bytes alone tell unwritten space from a damaged header.
+    // A valid batch never has length 0, so an all-zero header indicates unwritten space rather than corruption.
     if rest[..HEADER_LEN].iter().all(|&byte| byte == 0) {
         return Err(ScanEnd::Zeros);
     }
     BatchHeader::parse(rest).map_err(ScanEnd::Header)
 }
 
-/// The iterator of [`check_replicated`].
+/// The iterator returned by [`check_replicated`].
 #[derive(Debug, Clone)]
 pub struct Replicated<'a> {
     scan: Scan<'a>,
@@ -187,7 +187,7 @@ pub struct Replicated<'a> {
 }
 
 impl Replicated<'_> {
-    /// Offset after the last batch so far.
+    /// Returns the offset after the last batch returned, or `None` before the first batch.
     #[must_use]
     pub fn next_offset(&self) -> Option<Offset> {
         self.scan.next_offset()
@@ -211,12 +211,12 @@ impl<'a> Iterator for Replicated<'a> {
     }
 }
 
-/// CRC-32C over whole stored batches whose own sums were checked before: headers are read, bodies are not.
+/// Returns the CRC-32C of a sequence of batches whose own CRCs have already been verified.
 ///
-/// Cost: a few hundred nanoseconds a batch.
+/// Only the headers are read, which takes a few hundred nanoseconds per batch.
 ///
 /// # Errors
-/// The first place where `bytes` is not a whole batch.
+/// The [`ScanEnd`] for the first position at which `bytes` does not contain a complete batch.
 pub fn slice_crc(bytes: &[u8]) -> Result<u32, ScanEnd> {
     let mut walk = headers(bytes);
     let sum = walk.by_ref().fold(0, extend_crc);
@@ -226,7 +226,8 @@ pub fn slice_crc(bytes: &[u8]) -> Result<u32, ScanEnd> {
     }
 }
 
-/// The sum of `A ‖ batch`, from the sum of A, the batch's bytes in front of its CRC's range, and its own checked CRC.
+/// Returns the CRC of `A ‖ batch` from the CRC of A, the header bytes that the batch CRC does not cover, and the batch
+/// CRC.
 fn extend_crc(crc_a: u32, batch: StoredBatch<'_>) -> u32 {
     crc::combine(crc::append(crc_a, &batch.bytes[..CRC_START]), batch.header.crc, batch.header.len - CRC_START)
 }

@@ -1,4 +1,4 @@
-//! Snappy as Kafka's clients write it: blocks in the framing of Java's xerial library, or one raw block.
+//! Reads and writes Snappy as Kafka clients use it: blocks in the framing of the xerial Java library, or one raw block.
 //!
 //! ```text
 //!  0  magic       8 bytes  82 "SNAPPY" 00
@@ -6,7 +6,7 @@
 //! 12  compatible  i32      1
 //! 16  blocks: length i32, then one raw snappy block of that many bytes
 //! ```
-//! Big-endian. A body that does not start with the magic is one raw block. Pure.
+//! All fields are big-endian. Input that does not start with the magic bytes is treated as one raw block.
 
 use std::io;
 
@@ -14,12 +14,12 @@ use super::compression::DecompressError;
 
 const MAGIC: [u8; 8] = *b"\x82SNAPPY\0";
 const HEADER_LEN: usize = 16;
-/// The smallest that the Java library reads.
+/// The lowest framing version that the Java library accepts.
 const VERSION_MIN: i32 = 1;
-/// Bytes that go into one block when we write, as in the Java library.
+/// The uncompressed size of the blocks that `compress` writes. It matches the Java library.
 const BLOCK_LEN: usize = 32 << 10;
 
-/// The blocks of one stream, in order.
+/// A decoder that decompresses a Snappy stream one block at a time.
 pub(super) struct SnappyBlocks<'a> {
     rest: Rest<'a>,
 }
@@ -34,18 +34,18 @@ impl<'a> SnappyBlocks<'a> {
     pub(super) fn new(input: &'a [u8]) -> Self {
         let rest = match input.strip_prefix(&MAGIC) {
             None => Rest::Raw(input),
-            Some(_) if input.len() < HEADER_LEN => Rest::Damaged("cut in its header"),
-            // Java consumers would stay for ever at such a batch.
+            Some(_) if input.len() < HEADER_LEN => Rest::Damaged("truncated header"),
+            // Java consumers would get stuck on a batch with this version.
             Some(rest) if rest.first_chunk().is_none_or(|version| i32::from_be_bytes(*version) < VERSION_MIN) => {
-                Rest::Damaged("of a version that never was")
+                Rest::Damaged("unsupported framing version")
             }
             Some(_) => Rest::Framed(&input[HEADER_LEN..]),
         };
         Self { rest }
     }
 
-    /// Puts the next block's output into `output` (grown as needed) and returns its length, 0 at the end.
-    /// The length a block claims is checked against `len_max` before memory is taken.
+    /// Decompresses the next block into `output`, growing it as needed, and returns the length, or 0 at the end of the
+    /// stream. The declared length of the block is checked against `len_max` before any memory is allocated.
     pub(super) fn next_block(&mut self, output: &mut Vec<u8>, len_max: usize) -> Result<usize, DecompressError> {
         loop {
             let Some(block) = self.take()? else { return Ok(0) };
@@ -73,9 +73,9 @@ impl<'a> SnappyBlocks<'a> {
                 Ok(Some(block))
             }
             Rest::Framed(bytes) => {
-                let (len, after) = bytes.split_first_chunk().ok_or_else(|| damaged("cut in a block length"))?;
+                let (len, after) = bytes.split_first_chunk().ok_or_else(|| damaged("truncated block length"))?;
                 let len = usize::try_from(i32::from_be_bytes(*len)).map_err(|_| damaged("negative block length"))?;
-                let (block, after) = after.split_at_checked(len).ok_or_else(|| damaged("cut in a block"))?;
+                let (block, after) = after.split_at_checked(len).ok_or_else(|| damaged("truncated block"))?;
                 self.rest = Rest::Framed(after);
                 Ok(Some(block))
             }
@@ -95,7 +95,7 @@ pub(super) fn compress(input: &[u8]) -> io::Result<Vec<u8>> {
     let mut encoder = snap::raw::Encoder::new();
     for block in input.chunks(BLOCK_LEN) {
         let packed = encoder.compress_vec(block).map_err(io::Error::other)?;
-        let len = i32::try_from(packed.len()).expect("32 KiB of input stay far below 2 GiB");
+        let len = i32::try_from(packed.len()).expect("a compressed 32 KiB block fits in an i32 length");
         output.extend_from_slice(&len.to_be_bytes());
         output.extend_from_slice(&packed);
     }
@@ -108,15 +108,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raw_blocks_are_read_too() {
+    fn unframed_block_is_accepted() {
         let input = b"raw snappy, as librdkafka may write it, it it it it".repeat(30);
         let packed = snap::raw::Encoder::new().compress_vec(&input).unwrap();
         assert_eq!(decompress(Compression::Snappy, &packed, 1 << 20).unwrap(), input);
     }
 
     #[test]
-    fn four_claimed_gigabytes_are_refused_before_memory_is_taken() {
-        // The raw form opens with the claimed length: 2^32-1 as a varint.
+    fn oversized_declared_length_is_rejected_before_allocating() {
+        // A raw block starts with its uncompressed length as a varint, here 2^32 - 1.
         let raw = [0xff, 0xff, 0xff, 0xff, 0x0f, 0x00, 0x41];
         let mut output = Vec::new();
         let result = SnappyBlocks::new(&raw).next_block(&mut output, 1 << 20);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_block_lengths_are_damage() {
+    fn invalid_block_lengths_are_rejected() {
         for len in [-1, i32::MIN, 1, i32::MAX] {
             let mut framed = compress(&[]).unwrap();
             framed.extend_from_slice(&len.to_be_bytes());
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_that_java_does_not_read_are_damage() {
+    fn framing_versions_unsupported_by_java_are_rejected() {
         for (version, is_read) in [(i32::MIN, false), (0, false), (1, true), (2, true)] {
             let mut framed = compress(b"value").unwrap();
             framed[MAGIC.len()..][..4].copy_from_slice(&version.to_be_bytes());

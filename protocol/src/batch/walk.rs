@@ -1,4 +1,4 @@
-//! A walk over the records of one batch that checks their structure and builds none of them.
+//! Validates the structure of the records in a batch without materializing them. Each record is encoded as follows:
 //!
 //! ```text
 //! length           varint   bytes after this field
@@ -9,55 +9,53 @@
 //! value            varint length, -1 null; bytes
 //! headers          varint count; each: key (varint length, bytes), value (varint length, -1 null; bytes)
 //! ```
-//! Varints are zigzag. Source: Kafka's DefaultRecord.
+//! Varints are zigzag-encoded. The layout is that of Kafka's `DefaultRecord`.
 //!
-//! Path: between the CRC and the append. Runs over the batch's own bytes, or over the output of a decompressor piece
-//! by piece, so that a compressed batch never stands in memory whole. Pure.
-//!
-//! Cost: one pass, no allocation for an uncompressed batch.
+//! The parser runs after the CRC check and makes a single pass. It reads an uncompressed batch in place without
+//! allocating, and a compressed batch in chunks, so that the decompressed records are never all in memory.
 
 use super::compression::{DecompressError, Decompressor};
 use super::cursor::{read_varint, read_varlong};
 
-/// Why the records of a batch are refused.
+/// An error from parsing the records of a batch.
 #[derive(Debug)]
 pub(super) enum Damage {
-    /// More output than allowed.
+    /// The decompressed size exceeds the limit.
     TooLarge(DecompressError),
-    /// The codec's reader gave up.
+    /// The compressed stream is corrupt.
     Stream(DecompressError),
-    /// The batch ends inside a record, or has fewer records than it says.
+    /// The batch ends inside a record or contains fewer records than its header declares.
     EndOfBatch,
-    /// Bytes are left after the last record.
+    /// Bytes follow the last record.
     BytesLeft,
-    /// One record does not follow the format.
+    /// A record is malformed for the given reason.
     Record(&'static str),
 }
 
-/// Where the bytes of records come from.
+/// A source of encoded records that enforces record boundaries.
 pub(super) trait Source {
-    /// Starts a record of `len` bytes: nothing beyond them may be taken until [`Self::end_record`].
+    /// Starts a record of `len` bytes. Reads beyond that length fail until [`Self::end_record`] is called.
     fn begin_record(&mut self, len: usize) -> Result<(), Damage>;
-    /// Ends the record; all of its bytes must have been taken.
+    /// Ends the current record. Fails unless all of its bytes have been consumed.
     fn end_record(&mut self) -> Result<(), Damage>;
-    /// Bytes of the record not yet taken.
+    /// Returns the number of unread bytes in the current record.
     fn left_in_record(&self) -> usize;
-    /// One byte. Outside a record only the next record's length may be read.
+    /// Reads one byte. Between records, this is used only to read the length of the next record.
     fn byte(&mut self) -> Result<u8, Damage>;
-    /// Passes over bytes of the record.
+    /// Skips `len` bytes of the current record.
     fn skip(&mut self, len: usize) -> Result<(), Damage>;
-    /// Nothing may follow the last record.
+    /// Checks that no bytes follow the last record.
     fn finish(&mut self) -> Result<(), Damage>;
 }
 
-/// What a record says about itself, without its contents.
+/// The fields of a record that validation needs.
 pub(super) struct RecordShape {
     pub(super) timestamp_delta: i64,
     pub(super) offset_delta: i32,
     pub(super) has_key: bool,
 }
 
-/// Passes over the next record.
+/// Parses the next record, skipping over its key, value and headers.
 pub(super) fn record<S: Source>(source: &mut S) -> Result<RecordShape, Damage> {
     let len = usize::try_from(varint(source)?).map_err(|_| Damage::Record("negative record length"))?;
     source.begin_record(len)?;
@@ -73,9 +71,9 @@ pub(super) fn record<S: Source>(source: &mut S) -> Result<RecordShape, Damage> {
 
 fn skip_headers<S: Source>(source: &mut S) -> Result<(), Damage> {
     let count = usize::try_from(varint(source)?).map_err(|_| Damage::Record("negative header count"))?;
-    // A header takes at least two bytes, so a hostile count ends here and not in a long loop.
+    // A header takes at least two bytes. Checking the count up front prevents a long loop on malicious input.
     if count > source.left_in_record() / 2 {
-        return Err(Damage::Record("more headers than bytes"));
+        return Err(Damage::Record("header count exceeds the record size"));
     }
     for _ in 0..count {
         let key_len = usize::try_from(varint(source)?).map_err(|_| Damage::Record("null header key"))?;
@@ -106,11 +104,11 @@ fn varlong<S: Source>(source: &mut S) -> Result<i64, Damage> {
     read_varlong(|| source.byte())?.ok_or(Damage::Record("varint longer than 64 bits"))
 }
 
-/// Records that lie in memory as they are.
+/// A source that reads uncompressed records in place.
 pub(super) struct InMemory<'a> {
     bytes: &'a [u8],
     position: usize,
-    /// End of the record being read, or of all bytes between records.
+    /// The end of the current record, or the end of the input between records.
     end: usize,
 }
 
@@ -133,7 +131,7 @@ impl Source for InMemory<'_> {
     #[inline]
     fn end_record(&mut self) -> Result<(), Damage> {
         if self.position != self.end {
-            return Err(Damage::Record("bytes left in a record"));
+            return Err(Damage::Record("unexpected bytes at the end of the record"));
         }
         self.end = self.bytes.len();
         Ok(())
@@ -171,14 +169,18 @@ impl Source for InMemory<'_> {
 impl InMemory<'_> {
     #[cold]
     fn beyond(&self) -> Damage {
-        if self.end == self.bytes.len() { Damage::EndOfBatch } else { Damage::Record("field beyond the record") }
+        if self.end == self.bytes.len() {
+            Damage::EndOfBatch
+        } else {
+            Damage::Record("field extends past the end of the record")
+        }
     }
 }
 
-/// Records that come out of a decompressor.
+/// A source that reads records from a streaming decompressor.
 pub(super) struct Streamed<'a> {
     stream: Decompressor<'a>,
-    /// Bytes of the record not yet taken; `None` between records.
+    /// The number of unread bytes in the current record, or `None` between records.
     left: Option<usize>,
 }
 
@@ -204,7 +206,7 @@ impl Source for Streamed<'_> {
     fn end_record(&mut self) -> Result<(), Damage> {
         match self.left.take() {
             Some(0) => Ok(()),
-            _ => Err(Damage::Record("bytes left in a record")),
+            _ => Err(Damage::Record("unexpected bytes at the end of the record")),
         }
     }
 
@@ -214,7 +216,7 @@ impl Source for Streamed<'_> {
 
     fn byte(&mut self) -> Result<u8, Damage> {
         match &mut self.left {
-            Some(0) => return Err(Damage::Record("field beyond the record")),
+            Some(0) => return Err(Damage::Record("field extends past the end of the record")),
             Some(left) => *left -= 1,
             None => {}
         }
@@ -225,7 +227,7 @@ impl Source for Streamed<'_> {
 
     fn skip(&mut self, len: usize) -> Result<(), Damage> {
         let left = self.left.unwrap_or(0);
-        self.left = Some(left.checked_sub(len).ok_or(Damage::Record("field beyond the record"))?);
+        self.left = Some(left.checked_sub(len).ok_or(Damage::Record("field extends past the end of the record"))?);
         let mut rest = len;
         while rest > 0 {
             let piece = self.fill()?.len().min(rest);

@@ -1,52 +1,54 @@
-//! Why bytes are not a message. Small and `Copy`: a bad frame costs no allocation.
+//! The error type for wire encoding and decoding. It is `Copy`, so rejecting a frame does not allocate.
 
-/// What is wrong with a frame, or with a value that should become one. The peer's mistake on the way in (the caller
-/// closes the connection), ours on the way out.
+/// An error from decoding a frame or encoding a value.
+///
+/// A decoding error means that the peer sent an invalid frame, and the caller closes the connection. An encoding error
+/// indicates a bug in the sender.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
-    /// A field reaches beyond the end of the frame.
-    #[error("frame ends inside a field")]
+    /// A field extends past the end of the frame.
+    #[error("unexpected end of frame")]
     Short,
-    /// Bytes are left after the last field.
-    #[error("{0} bytes follow the last field")]
+    /// Bytes remain after the last field.
+    #[error("{0} unexpected bytes after the last field")]
     Trailing(usize),
-    /// A length or count below -1.
-    #[error("length {0} is negative")]
+    /// A length or count is less than -1.
+    #[error("invalid negative length {0}")]
     NegativeLength(i32),
-    /// A list claims more elements than the rest of the frame can hold.
-    #[error("list of {0} elements does not fit into the frame")]
+    /// An array declares more elements than the rest of the frame can contain.
+    #[error("array of {0} elements exceeds the frame size")]
     CountAboveFrame(u32),
-    /// A field is null that must not be.
+    /// A non-nullable field is null.
     #[error("field must not be null")]
     Null,
     /// A string is longer than 32767 bytes.
     #[error("string of {0} bytes is too long")]
     StringTooLong(usize),
-    /// A byte range, list or frame has more than 2^31 - 1 bytes or elements.
-    #[error("length {0} is too large for the wire")]
+    /// A byte string, array or frame exceeds 2^31 - 1 bytes or elements, or a request exceeds the partition limit.
+    #[error("length {0} exceeds the protocol limit")]
     TooLarge(usize),
-    /// A string is not UTF-8.
-    #[error("string is not UTF-8")]
+    /// A string is not valid UTF-8.
+    #[error("string is not valid UTF-8")]
     NotUtf8,
-    /// A variable-length number has more bits than its type.
-    #[error("variable-length number is too long")]
+    /// A varint has more bits than its type allows.
+    #[error("varint is too long")]
     VarintTooLong,
-    /// The marker before a nullable struct is neither 1 nor -1.
-    #[error("marker {0} before a nullable struct")]
+    /// The presence marker of a nullable struct is neither 1 nor -1.
+    #[error("invalid marker {0} for a nullable struct")]
     Marker(i8),
-    /// Tagged fields do not come in strictly growing order.
+    /// Tagged fields are not in strictly ascending tag order.
     #[error("tagged field {0} is repeated or out of order")]
     TagOrder(u32),
-    /// A tagged field does not fill the size it states.
-    #[error("tagged field {0} does not have its stated size")]
+    /// The value of a tagged field is shorter than its declared size.
+    #[error("tagged field {0} does not match its declared size")]
     TagSize(u32),
-    /// A value has no meaning where it stands (kinds, versions of our own formats).
-    #[error("value {0} has no meaning here")]
+    /// A field has an undefined value, such as an unknown enum discriminant or format version.
+    #[error("invalid field value {0}")]
     Value(i64),
-    /// The request's api key is not one we know.
-    #[error("api key {0} is unknown")]
+    /// The API key in the request header is unknown.
+    #[error("unknown API key {0}")]
     UnknownApi(i16),
-    /// The message does not exist in this version.
-    #[error("version {0} of the message does not exist")]
+    /// The message version is not supported.
+    #[error("unsupported message version {0}")]
     Version(i16),
 }

@@ -1,11 +1,11 @@
-//! Kafka's encoding of numbers, strings, byte ranges, lists and tagged fields.
+//! Kafka's wire encoding of integers, strings, byte strings, arrays and tagged fields.
 //!
-//! Path: from a frame to a message (`Reader`, `Decode`) and back (`Writer`, `Encode`). A message comes in one of two
-//! forms, chosen by its version: `Form::Plain` (lengths as i16 or i32, no tagged fields) or `Form::Compact` (lengths as
-//! unsigned varints, each struct ends in tagged fields). Reader and writer carry the form, so one call serves both.
+//! [`Reader`] and [`Decode`] turn a frame into a message, and [`Writer`] and [`Encode`] do the reverse. The message
+//! version selects one of two encodings ([`Form`]). The reader and the writer track the current encoding, so the same
+//! calls work for both.
 //!
-//! Invariant: nothing here trusts a length. A count or length larger than what is left of the frame is an error before
-//! anything is allocated for it.
+//! Lengths and counts are untrusted. A value that exceeds the rest of the frame is rejected before any memory is
+//! allocated for it.
 
 mod error;
 mod reader;
@@ -21,54 +21,56 @@ pub use writer::{Tags, Writer};
 
 use crate::ids::Uuid;
 
-/// Longest string Kafka allows, in bytes.
+/// The maximum length of a protocol string in bytes.
 pub const STRING_BYTES_MAX: usize = 32_767;
 
-/// How many elements of a list are allocated for at once; a longer list grows as its elements arrive.
+/// The maximum number of array elements that are preallocated. A longer array grows as its elements are decoded.
 pub const LIST_RESERVE_MAX: usize = 1024;
 
-/// The two encodings of a message.
+/// The encoding of a message version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Form {
-    /// Lengths are i16 or i32, no tagged fields.
+    /// The encoding of non-flexible versions: lengths are `i16` or `i32`, and there are no tagged fields.
     Plain,
-    /// "Flexible versions": lengths are unsigned varints of length + 1, every struct ends in tagged fields.
+    /// The encoding of flexible versions (KIP-482): lengths are unsigned varints of length + 1, and every struct ends
+    /// with tagged fields.
     Compact,
 }
 
 impl Form {
-    /// The form of `version` of a message that is flexible from version `flexible_from` on.
+    /// Returns the encoding of `version` for a message whose first flexible version is `flexible_from`.
     #[must_use]
     pub const fn of(version: i16, flexible_from: i16) -> Self {
         if version >= flexible_from { Self::Compact } else { Self::Plain }
     }
 }
 
-/// Something that can be read from a frame.
+/// A value that can be decoded from a frame.
 pub trait Decode: Sized {
-    /// Fewest bytes a value takes in any version; bounds the count of a list by the bytes that are left.
+    /// The minimum encoded size over all versions. It is used to check array counts against the remaining bytes.
     const SIZE_MIN: usize = 1;
 
-    /// Reads the value as `version` of its message lays it out.
+    /// Decodes the value using the layout of message version `version`.
     ///
     /// # Errors
-    /// A `WireError` if the bytes are not such a value. The reader's position is then of no use.
+    /// A [`WireError`] if the input is not a valid encoding. The position of the reader is then unspecified.
     fn decode(r: &mut Reader<'_>, version: i16) -> Result<Self, WireError>;
 }
 
-/// Something that can be written into a frame.
+/// A value that can be encoded into a frame.
 pub trait Encode {
-    /// Writes the value as `version` of its message lays it out. Fields that `version` does not know are left out.
+    /// Encodes the value using the layout of message version `version`. Fields that do not exist in that version are
+    /// omitted.
     ///
     /// # Errors
-    /// A `WireError` if a string or list is too long, or a field is null that `version` does not allow to be.
+    /// A [`WireError`] if a string or array is too long, or a field is null but not nullable in `version`.
     fn encode(&self, w: &mut Writer, version: i16) -> Result<(), WireError>;
 }
 
-/// Reads one value that must fill `bytes` to the last byte.
+/// Decodes a value that must occupy all of `bytes`.
 ///
 /// # Errors
-/// As `Decode::decode`, and `WireError::Trailing` if bytes are left over.
+/// Any error from [`Decode::decode`], or [`WireError::Trailing`] if bytes remain.
 pub fn decode_exact<T: Decode>(bytes: &Bytes, version: i16) -> Result<T, WireError> {
     let mut r = Reader::new(bytes);
     let value = T::decode(&mut r, version)?;
@@ -76,28 +78,30 @@ pub fn decode_exact<T: Decode>(bytes: &Bytes, version: i16) -> Result<T, WireErr
     Ok(value)
 }
 
-/// Reads the body of a client's request, and how many bytes follow its last field: Kafka ignores them, and clients that send
-/// some have gone unnoticed for years (librdkafka's Metadata of all topics). Between ourselves: [`decode_exact`].
+/// Decodes the body of a client request and returns it with the number of trailing bytes.
+///
+/// Kafka ignores trailing bytes, and some clients send them (librdkafka does in a Metadata request for all topics). Use
+/// [`decode_exact`] for messages between Sakia nodes.
 ///
 /// # Errors
-/// As `Decode::decode`.
+/// Any error from [`Decode::decode`].
 pub fn decode_leading<T: Decode>(bytes: &Bytes, version: i16) -> Result<(T, usize), WireError> {
     let mut r = Reader::new(bytes);
     let value = T::decode(&mut r, version)?;
     Ok((value, r.remaining()))
 }
 
-/// Writes one value into bytes of its own, without a length in front.
+/// Encodes a value into a new buffer, without a length prefix.
 ///
 /// # Errors
-/// As `Encode::encode`.
+/// Any error from [`Encode::encode`].
 pub fn encode_to_bytes<T: Encode>(value: &T, version: i16) -> Result<Bytes, WireError> {
     let mut w = Writer::new();
     value.encode(&mut w, version)?;
     Ok(w.into_bytes())
 }
 
-/// Elements of lists that are not structs.
+/// Implements `Decode` and `Encode` for a primitive type so that it can be an array element.
 macro_rules! element {
     ($type:ty, $size:expr, $read:ident, |$w:ident, $value:ident| $write:expr) => {
         impl Decode for $type {

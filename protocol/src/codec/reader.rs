@@ -1,7 +1,7 @@
-//! Reads fields from a frame.
+//! Decodes fields from a frame.
 //!
-//! Byte fields come out as slices of the frame (`Bytes`, counted reference), strings as `&str` into it or as `String`.
-//! Cost: no copy and no allocation except for `String` and lists.
+//! Byte fields are returned as reference-counted slices of the frame, and strings as `&str` or `String`. Only owned
+//! strings and arrays allocate.
 
 use std::borrow::Cow;
 use std::str;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{Decode, Form, LIST_RESERVE_MAX, STRING_BYTES_MAX, WireError};
 use crate::ids::Uuid;
 
-/// A place in a frame, moving forward.
+/// A forward-only cursor over a frame.
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     frame: &'a Bytes,
@@ -20,12 +20,12 @@ pub struct Reader<'a> {
     form: Form,
 }
 
-/// What the reader of a tagged field did with it.
+/// Reports whether the callback of [`Reader::tagged`] recognized a tagged field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tagged {
-    /// Read it to its last byte.
+    /// The callback decoded the field and must have consumed all of its bytes.
     Known,
-    /// Does not know it; it is skipped.
+    /// The callback does not recognize the tag, so the field is skipped.
     Unknown,
 }
 
@@ -34,7 +34,7 @@ macro_rules! fixed {
         $(#[$doc])*
         ///
         /// # Errors
-        /// `Short`.
+        /// [`WireError::Short`] if too few bytes remain.
         pub fn $name(&mut self) -> Result<$type, WireError> {
             self.fixed().map(<$type>::from_be_bytes)
         }
@@ -42,39 +42,39 @@ macro_rules! fixed {
 }
 
 impl<'a> Reader<'a> {
-    /// A reader at the start of `frame`, in plain form.
+    /// Creates a reader at the start of `frame` that uses [`Form::Plain`].
     #[must_use]
     pub fn new(frame: &'a Bytes) -> Self {
         Self { frame, position: 0, end: frame.len(), form: Form::Plain }
     }
 
-    /// Chooses how lengths are written from here on.
+    /// Sets the encoding for subsequent reads.
     pub fn set_form(&mut self, form: Form) {
         self.form = form;
     }
 
-    /// How lengths are written.
+    /// Returns the current encoding.
     #[must_use]
     pub fn form(&self) -> Form {
         self.form
     }
 
-    /// Bytes left.
+    /// Returns the number of unread bytes.
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.end - self.position
     }
 
-    /// Bytes from the start of the frame to here.
+    /// Returns the byte position relative to the start of the frame.
     #[must_use]
     pub fn position(&self) -> usize {
         self.position
     }
 
-    /// Checks that nothing is left.
+    /// Checks that all input has been consumed.
     ///
     /// # Errors
-    /// `Trailing`.
+    /// [`WireError::Trailing`] if bytes remain.
     pub fn end(&self) -> Result<(), WireError> {
         match self.remaining() {
             0 => Ok(()),
@@ -82,19 +82,19 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The next `len` bytes.
+    /// Reads the next `len` bytes as a borrowed slice.
     ///
     /// # Errors
-    /// `Short`.
+    /// [`WireError::Short`] if too few bytes remain.
     pub fn take(&mut self, len: usize) -> Result<&'a [u8], WireError> {
         let start = self.advance(len)?;
         Ok(&self.frame[start..start + len])
     }
 
-    /// The next `len` bytes as a slice of the frame that keeps the frame alive.
+    /// Reads the next `len` bytes as a reference-counted slice, which keeps the whole frame alive.
     ///
     /// # Errors
-    /// `Short`.
+    /// [`WireError::Short`] if too few bytes remain.
     pub fn slice(&mut self, len: usize) -> Result<Bytes, WireError> {
         let start = self.advance(len)?;
         Ok(self.frame.slice(start..start + len))
@@ -111,84 +111,84 @@ impl<'a> Reader<'a> {
 
     fn fixed<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
         let bytes = self.take(N)?;
-        Ok(*bytes.first_chunk().expect("exactly N bytes were taken"))
+        Ok(*bytes.first_chunk().expect("slice has exactly N bytes"))
     }
 
     fixed!(
-        /// One byte.
+        /// Reads a `u8`.
         u8 -> u8
     );
     fixed!(
-        /// One byte, signed.
+        /// Reads an `i8`.
         i8 -> i8
     );
     fixed!(
-        /// Two bytes, signed, big-endian.
+        /// Reads a big-endian `i16`.
         i16 -> i16
     );
     fixed!(
-        /// Two bytes, big-endian.
+        /// Reads a big-endian `u16`.
         u16 -> u16
     );
     fixed!(
-        /// Four bytes, signed, big-endian.
+        /// Reads a big-endian `i32`.
         i32 -> i32
     );
     fixed!(
-        /// Four bytes, big-endian.
+        /// Reads a big-endian `u32`.
         u32 -> u32
     );
     fixed!(
-        /// Eight bytes, signed, big-endian.
+        /// Reads a big-endian `i64`.
         i64 -> i64
     );
     fixed!(
-        /// Eight bytes, big-endian.
+        /// Reads a big-endian `u64`.
         u64 -> u64
     );
     fixed!(
-        /// A double, big-endian.
+        /// Reads a big-endian `f64`.
         f64 -> f64
     );
 
-    /// One byte; anything but 0 is true, as in Kafka.
+    /// Reads a one-byte boolean. As in Kafka, any non-zero value is `true`.
     ///
     /// # Errors
-    /// `Short`.
+    /// [`WireError::Short`] if no bytes remain.
     pub fn bool(&mut self) -> Result<bool, WireError> {
         self.u8().map(|byte| byte != 0)
     }
 
-    /// Sixteen bytes.
+    /// Reads a 16-byte UUID.
     ///
     /// # Errors
-    /// `Short`.
+    /// [`WireError::Short`] if too few bytes remain.
     pub fn uuid(&mut self) -> Result<Uuid, WireError> {
         self.fixed().map(Uuid::from_bytes)
     }
 
-    /// An unsigned number of one to five bytes, seven bits each, lowest first.
+    /// Reads an unsigned varint of one to five bytes, with seven bits per byte and the lowest bits first.
     ///
     /// # Errors
-    /// `Short`, `VarintTooLong`.
+    /// [`WireError::Short`] if the input is truncated, or [`WireError::VarintTooLong`] if the value exceeds 32 bits.
     pub fn uvarint(&mut self) -> Result<u32, WireError> {
         let value = self.uvarlong_within(5)?;
         u32::try_from(value).map_err(|_| WireError::VarintTooLong)
     }
 
-    /// A signed number, zigzag over one to five bytes.
+    /// Reads a zigzag varint of one to five bytes.
     ///
     /// # Errors
-    /// `Short`, `VarintTooLong`.
+    /// [`WireError::Short`] if the input is truncated, or [`WireError::VarintTooLong`] if the value exceeds 32 bits.
     pub fn varint(&mut self) -> Result<i32, WireError> {
         let value = self.uvarint()?;
         Ok((value >> 1).cast_signed() ^ -(value & 1).cast_signed())
     }
 
-    /// A signed number, zigzag over one to ten bytes.
+    /// Reads a zigzag varlong of one to ten bytes.
     ///
     /// # Errors
-    /// `Short`, `VarintTooLong`.
+    /// [`WireError::Short`] if the input is truncated, or [`WireError::VarintTooLong`] if the value exceeds 64 bits.
     pub fn varlong(&mut self) -> Result<i64, WireError> {
         let value = self.uvarlong_within(10)?;
         Ok((value >> 1).cast_signed() ^ -(value & 1).cast_signed())
@@ -210,7 +210,7 @@ impl<'a> Reader<'a> {
         Err(WireError::VarintTooLong)
     }
 
-    /// A length or count in the current form; `None` is null.
+    /// Reads a length or count in the current encoding. `None` means null.
     fn length(&mut self) -> Result<Option<u32>, WireError> {
         match self.form {
             Form::Compact => Ok(self.uvarint()?.checked_sub(1)),
@@ -235,21 +235,21 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A string of the frame, or null.
+    /// Reads a nullable string that borrows from the frame.
     ///
     /// # Errors
-    /// `Short`, `NegativeLength`, `StringTooLong`, `NotUtf8`, `VarintTooLong`.
+    /// A [`WireError`] if the string is truncated, has an invalid or excessive length, or is not valid UTF-8.
     pub fn nullable_str(&mut self) -> Result<Option<&'a str>, WireError> {
         let Some(len) = self.string_length()? else { return Ok(None) };
         let bytes = self.take(len)?;
         str::from_utf8(bytes).map(Some).map_err(|_| WireError::NotUtf8)
     }
 
-    /// A string of the frame whose sender is not held to UTF-8, or null: what is none becomes U+FFFD. It is cut where it would be no
-    /// string of the wire any more.
+    /// Reads a nullable string and replaces invalid UTF-8 with U+FFFD. The result is truncated to [`STRING_BYTES_MAX`],
+    /// so that it can be encoded again.
     ///
     /// # Errors
-    /// As `nullable_str`, but for `NotUtf8`.
+    /// A [`WireError`] if the string is truncated or has an invalid or excessive length.
     pub fn nullable_lossy_str(&mut self) -> Result<Option<Cow<'a, str>>, WireError> {
         let Some(len) = self.string_length()? else { return Ok(None) };
         let mut text = String::from_utf8_lossy(self.take(len)?);
@@ -259,34 +259,34 @@ impl<'a> Reader<'a> {
         Ok(Some(text))
     }
 
-    /// A string of the frame.
+    /// Reads a string that borrows from the frame.
     ///
     /// # Errors
-    /// As `nullable_str`, and `Null`.
+    /// [`WireError::Null`] if the string is null, or any error from [`Self::nullable_str`].
     pub fn str(&mut self) -> Result<&'a str, WireError> {
         self.nullable_str()?.ok_or(WireError::Null)
     }
 
-    /// An owned string, or null.
+    /// Reads a nullable string into a new `String`.
     ///
     /// # Errors
-    /// As `nullable_str`.
+    /// Any error from [`Self::nullable_str`].
     pub fn nullable_string(&mut self) -> Result<Option<String>, WireError> {
         Ok(self.nullable_str()?.map(str::to_owned))
     }
 
-    /// An owned string.
+    /// Reads a string into a new `String`.
     ///
     /// # Errors
-    /// As `str`.
+    /// Any error from [`Self::str`].
     pub fn string(&mut self) -> Result<String, WireError> {
         self.str().map(str::to_owned)
     }
 
-    /// A byte range of the frame, or null. Also the type of record batches.
+    /// Reads a nullable byte string without copying it. `records` fields use this encoding.
     ///
     /// # Errors
-    /// `Short`, `NegativeLength`, `VarintTooLong`.
+    /// A [`WireError`] if the field is truncated or has an invalid length.
     pub fn nullable_bytes(&mut self) -> Result<Option<Bytes>, WireError> {
         match self.length()? {
             None => Ok(None),
@@ -294,18 +294,19 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A byte range of the frame.
+    /// Reads a byte string without copying it.
     ///
     /// # Errors
-    /// As `nullable_bytes`, and `Null`.
+    /// [`WireError::Null`] if the field is null, or any error from [`Self::nullable_bytes`].
     pub fn bytes(&mut self) -> Result<Bytes, WireError> {
         self.nullable_bytes()?.ok_or(WireError::Null)
     }
 
-    /// The count of a list whose elements take at least `size_min` bytes each, or null.
+    /// Reads the element count of a nullable array whose elements take at least `size_min` bytes each.
     ///
     /// # Errors
-    /// `Short`, `NegativeLength`, `VarintTooLong`, and `CountAboveFrame` if the rest of the frame cannot hold so many.
+    /// [`WireError::CountAboveFrame`] if the rest of the frame cannot contain that many elements, or another
+    /// [`WireError`] if the count is truncated or invalid.
     pub fn nullable_count(&mut self, size_min: usize) -> Result<Option<usize>, WireError> {
         match self.length()? {
             Some(count) if widen(count) > self.remaining() / size_min.max(1) => Err(WireError::CountAboveFrame(count)),
@@ -313,18 +314,18 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The count of a list.
+    /// Reads the element count of an array whose elements take at least `size_min` bytes each.
     ///
     /// # Errors
-    /// As `nullable_count`, and `Null`.
+    /// [`WireError::Null`] if the array is null, or any error from [`Self::nullable_count`].
     pub fn count(&mut self, size_min: usize) -> Result<usize, WireError> {
         self.nullable_count(size_min)?.ok_or(WireError::Null)
     }
 
-    /// A list, or null.
+    /// Reads a nullable array.
     ///
     /// # Errors
-    /// As `nullable_count`, and those of the elements.
+    /// Any error from [`Self::nullable_count`] or from decoding an element.
     pub fn nullable_array<T: Decode>(&mut self, version: i16) -> Result<Option<Vec<T>>, WireError> {
         let Some(count) = self.nullable_count(T::SIZE_MIN)? else { return Ok(None) };
         let mut list = Vec::with_capacity(count.min(LIST_RESERVE_MAX));
@@ -337,18 +338,18 @@ impl<'a> Reader<'a> {
         Ok(Some(list))
     }
 
-    /// A list.
+    /// Reads a non-nullable array.
     ///
     /// # Errors
-    /// As `nullable_array`, and `Null`.
+    /// [`WireError::Null`] if the array is null, or any error from [`Self::nullable_array`].
     pub fn array<T: Decode>(&mut self, version: i16) -> Result<Vec<T>, WireError> {
         self.nullable_array(version)?.ok_or(WireError::Null)
     }
 
-    /// A struct behind a marker byte: 1, or -1 for null.
+    /// Reads a nullable struct, which is preceded by a marker byte: 1 if present and -1 if null.
     ///
     /// # Errors
-    /// `Marker`, and those of the struct.
+    /// [`WireError::Marker`] for any other marker, or any error from decoding the struct.
     pub fn nullable_struct<T: Decode>(&mut self, version: i16) -> Result<Option<T>, WireError> {
         match self.i8()? {
             -1 => Ok(None),
@@ -357,11 +358,12 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The tagged fields at the end of a struct; nothing in plain form. `field` gets each tag with a reader over exactly
-    /// its bytes.
+    /// Reads the tagged fields at the end of a struct, calling `field` with each tag and a reader limited to its value.
+    /// Does nothing in [`Form::Plain`].
     ///
     /// # Errors
-    /// `TagOrder`, `TagSize`, `Short`, and those of the fields.
+    /// [`WireError::TagOrder`] if the tags are not ascending, [`WireError::TagSize`] if a known field has unread bytes,
+    /// [`WireError::Short`] if the input is truncated, or any error from `field`.
     pub fn tagged(
         &mut self,
         mut field: impl FnMut(u32, &mut Self) -> Result<Tagged, WireError>,
@@ -386,10 +388,10 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Steps over the tagged fields at the end of a struct that has none of its own.
+    /// Skips the tagged fields at the end of a struct that defines none.
     ///
     /// # Errors
-    /// As `tagged`.
+    /// Any error from [`Self::tagged`].
     pub fn skip_tagged(&mut self) -> Result<(), WireError> {
         self.tagged(|_, _| Ok(Tagged::Unknown))
     }

@@ -1,4 +1,4 @@
-//! Edges of the encodings, by hand-written bytes.
+//! Tests the edge cases of the wire encoding with hand-written bytes.
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ fn compact(frame: &Bytes) -> Reader<'_> {
 }
 
 #[test]
-fn uvarint_ends_at_32_bits() {
+fn uvarint_is_limited_to_32_bits() {
     let max = Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
     assert_eq!(Reader::new(&max).uvarint(), Ok(u32::MAX));
     let above = Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 0x1f]);
@@ -23,7 +23,7 @@ fn uvarint_ends_at_32_bits() {
 }
 
 #[test]
-fn signed_varints_come_back() {
+fn signed_varints_round_trip() {
     for value in [0, 1, -1, 63, -64, 64, i32::MAX, i32::MIN] {
         let mut w = Writer::new();
         w.varint(value);
@@ -46,7 +46,7 @@ fn signed_varints_come_back() {
 }
 
 #[test]
-fn null_and_empty_differ() {
+fn null_is_distinct_from_empty() {
     let plain = Bytes::from_static(&[0xff, 0xff, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0]);
     let mut r = Reader::new(&plain);
     assert_eq!(r.nullable_str(), Ok(None));
@@ -62,7 +62,7 @@ fn null_and_empty_differ() {
 }
 
 #[test]
-fn lengths_beyond_the_frame_are_refused_before_allocating() {
+fn length_exceeding_frame_is_rejected_before_allocating() {
     let huge = Bytes::from_static(&[0x7f, 0xff, 0xff, 0xff]);
     assert_eq!(Reader::new(&huge).array::<i64>(0), Err(WireError::CountAboveFrame(0x7fff_ffff)));
     assert_eq!(Reader::new(&huge).bytes(), Err(WireError::Short));
@@ -74,7 +74,7 @@ fn lengths_beyond_the_frame_are_refused_before_allocating() {
 }
 
 #[test]
-fn a_string_ends_at_32767_bytes() {
+fn string_is_limited_to_32767_bytes() {
     let longest = "x".repeat(STRING_BYTES_MAX);
     for form in [Form::Plain, Form::Compact] {
         let mut w = Writer::new();
@@ -93,7 +93,7 @@ fn a_string_ends_at_32767_bytes() {
 }
 
 #[test]
-fn tagged_fields_come_once_in_order_and_fill_their_size() {
+fn tagged_fields_must_be_unique_ordered_and_match_their_size() {
     let read = |bytes: &'static [u8]| {
         let frame = Bytes::from_static(bytes);
         let mut seen = vec![];

@@ -1,11 +1,11 @@
-//! Writes fields into a growing buffer.
+//! Encodes fields into a growable buffer.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{Encode, Form, STRING_BYTES_MAX, WireError};
 use crate::ids::Uuid;
 
-/// A message being written.
+/// An encoder that appends fields to a buffer.
 #[derive(Debug)]
 pub struct Writer {
     buffer: BytesMut,
@@ -28,127 +28,127 @@ macro_rules! fixed {
 }
 
 impl Writer {
-    /// An empty writer, in plain form.
+    /// Creates an empty writer that uses [`Form::Plain`].
     #[must_use]
     pub fn new() -> Self {
         Self::over(BytesMut::new())
     }
 
-    /// A writer that appends to `buffer`, in plain form.
+    /// Creates a writer that appends to `buffer` and uses [`Form::Plain`].
     #[must_use]
     pub fn over(buffer: BytesMut) -> Self {
         Self { buffer, form: Form::Plain }
     }
 
-    /// Chooses how lengths are written from here on.
+    /// Sets the encoding for subsequent writes.
     pub fn set_form(&mut self, form: Form) {
         self.form = form;
     }
 
-    /// How lengths are written.
+    /// Returns the current encoding.
     #[must_use]
     pub fn form(&self) -> Form {
         self.form
     }
 
-    /// Bytes written so far.
+    /// Returns the number of bytes in the buffer.
     #[must_use]
     pub fn len(&self) -> usize {
         self.buffer.len()
     }
 
-    /// Whether nothing was written.
+    /// Returns `true` if the buffer is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.buffer.is_empty()
     }
 
-    /// What was written, to be patched or handed on.
+    /// Returns the underlying buffer, for example to fill in a length prefix.
     pub fn buffer_mut(&mut self) -> &mut BytesMut {
         &mut self.buffer
     }
 
-    /// The buffer.
+    /// Consumes the writer and returns its buffer.
     #[must_use]
     pub fn into_buffer(self) -> BytesMut {
         self.buffer
     }
 
-    /// What was written.
+    /// Consumes the writer and returns the encoded bytes.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         self.buffer.freeze()
     }
 
     fixed!(
-        /// One byte.
+        /// Writes a `u8`.
         u8(u8) = put_u8
     );
     fixed!(
-        /// One byte, signed.
+        /// Writes an `i8`.
         i8(i8) = put_i8
     );
     fixed!(
-        /// Two bytes, signed, big-endian.
+        /// Writes a big-endian `i16`.
         i16(i16) = put_i16
     );
     fixed!(
-        /// Two bytes, big-endian.
+        /// Writes a big-endian `u16`.
         u16(u16) = put_u16
     );
     fixed!(
-        /// Four bytes, signed, big-endian.
+        /// Writes a big-endian `i32`.
         i32(i32) = put_i32
     );
     fixed!(
-        /// Four bytes, big-endian.
+        /// Writes a big-endian `u32`.
         u32(u32) = put_u32
     );
     fixed!(
-        /// Eight bytes, signed, big-endian.
+        /// Writes a big-endian `i64`.
         i64(i64) = put_i64
     );
     fixed!(
-        /// Eight bytes, big-endian.
+        /// Writes a big-endian `u64`.
         u64(u64) = put_u64
     );
     fixed!(
-        /// A double, big-endian.
+        /// Writes a big-endian `f64`.
         f64(f64) = put_f64
     );
     fixed!(
-        /// Bytes as they are, without a length.
+        /// Writes bytes without a length prefix.
         raw(&[u8]) = put_slice
     );
 
-    /// One byte, 0 or 1.
+    /// Writes a boolean as one byte, 0 or 1.
     pub fn bool(&mut self, value: bool) {
         self.buffer.put_u8(u8::from(value));
     }
 
-    /// Sixteen bytes.
+    /// Writes a 16-byte UUID.
     pub fn uuid(&mut self, value: Uuid) {
         self.buffer.put_slice(value.as_bytes());
     }
 
-    /// An unsigned number in one to five bytes.
+    /// Writes an unsigned varint of one to five bytes.
     pub fn uvarint(&mut self, value: u32) {
         self.uvarlong(u64::from(value));
     }
 
-    /// A signed number, zigzag, in one to five bytes.
+    /// Writes a zigzag varint of one to five bytes.
     pub fn varint(&mut self, value: i32) {
         self.uvarint((value << 1).cast_unsigned() ^ (value >> 31).cast_unsigned());
     }
 
-    /// A signed number, zigzag, in one to ten bytes.
+    /// Writes a zigzag varlong of one to ten bytes.
     pub fn varlong(&mut self, value: i64) {
         self.uvarlong((value << 1).cast_unsigned() ^ (value >> 63).cast_unsigned());
     }
 
     fn uvarlong(&mut self, mut value: u64) {
         loop {
-            let low = u8::try_from(value & 0x7f).expect("seven bits fit a byte");
+            let low = u8::try_from(value & 0x7f).expect("seven bits fit in a u8");
             value >>= 7;
             if value == 0 {
                 self.buffer.put_u8(low);
@@ -158,10 +158,10 @@ impl Writer {
         }
     }
 
-    /// The count of a list, or the length of a byte range; `None` is null.
+    /// Writes the element count of an array or the length of a byte string. `None` means null.
     ///
     /// # Errors
-    /// `TooLarge` above 2^31 - 1.
+    /// [`WireError::TooLarge`] if `len` exceeds 2^31 - 1.
     pub fn length(&mut self, len: Option<usize>) -> Result<(), WireError> {
         let len = match len {
             None => None,
@@ -174,10 +174,10 @@ impl Writer {
         Ok(())
     }
 
-    /// A string, or null.
+    /// Writes a nullable string.
     ///
     /// # Errors
-    /// `StringTooLong`.
+    /// [`WireError::StringTooLong`] if the string exceeds [`STRING_BYTES_MAX`].
     pub fn nullable_string(&mut self, value: Option<&str>) -> Result<(), WireError> {
         let len = value.map(str::len);
         if let Some(len) = len.filter(|&len| len > STRING_BYTES_MAX) {
@@ -194,36 +194,36 @@ impl Writer {
         Ok(())
     }
 
-    /// A string.
+    /// Writes a string with its length prefix.
     ///
     /// # Errors
-    /// `StringTooLong`.
+    /// [`WireError::StringTooLong`] if the string exceeds [`STRING_BYTES_MAX`].
     pub fn string(&mut self, value: &str) -> Result<(), WireError> {
         self.nullable_string(Some(value))
     }
 
-    /// A byte range, or null. Also the type of record batches.
+    /// Writes a nullable byte string. `records` fields use this encoding.
     ///
     /// # Errors
-    /// `TooLarge`.
+    /// [`WireError::TooLarge`] if the value exceeds 2^31 - 1 bytes.
     pub fn nullable_bytes(&mut self, value: Option<&[u8]>) -> Result<(), WireError> {
         self.length(value.map(<[u8]>::len))?;
         self.raw(value.unwrap_or_default());
         Ok(())
     }
 
-    /// A byte range.
+    /// Writes a byte string with its length prefix.
     ///
     /// # Errors
-    /// `TooLarge`.
+    /// [`WireError::TooLarge`] if the value exceeds 2^31 - 1 bytes.
     pub fn bytes(&mut self, value: &[u8]) -> Result<(), WireError> {
         self.nullable_bytes(Some(value))
     }
 
-    /// A list, or null.
+    /// Writes a nullable array.
     ///
     /// # Errors
-    /// `TooLarge`, and those of the elements.
+    /// [`WireError::TooLarge`] if the array exceeds 2^31 - 1 elements, or any error from encoding an element.
     pub fn nullable_array<T: Encode>(&mut self, list: Option<&[T]>, version: i16) -> Result<(), WireError> {
         self.length(list.map(<[T]>::len))?;
         for element in list.unwrap_or_default() {
@@ -232,18 +232,18 @@ impl Writer {
         Ok(())
     }
 
-    /// A list.
+    /// Writes an array with its element count.
     ///
     /// # Errors
-    /// As `nullable_array`.
+    /// Any error from [`Self::nullable_array`].
     pub fn array<T: Encode>(&mut self, list: &[T], version: i16) -> Result<(), WireError> {
         self.nullable_array(Some(list), version)
     }
 
-    /// A struct behind a marker byte: 1, or -1 for null.
+    /// Writes a nullable struct, preceded by a marker byte: 1 if present and -1 if null.
     ///
     /// # Errors
-    /// Those of the struct.
+    /// Any error from encoding the struct.
     pub fn nullable_struct<T: Encode>(&mut self, value: Option<&T>, version: i16) -> Result<(), WireError> {
         match value {
             None => {
@@ -257,10 +257,11 @@ impl Writer {
         }
     }
 
-    /// The tagged fields at the end of a struct; nothing in plain form. `fill` writes those that are set, by growing tag.
+    /// Writes the tagged fields at the end of a struct. `fill` must add them in ascending tag order. Does nothing in
+    /// [`Form::Plain`].
     ///
     /// # Errors
-    /// Those of the fields, `TagOrder`, `TooLarge`.
+    /// Any error from `fill`.
     pub fn tagged(&mut self, fill: impl FnOnce(&mut Tags) -> Result<(), WireError>) -> Result<(), WireError> {
         if self.form == Form::Plain {
             return Ok(());
@@ -272,7 +273,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The end of a struct without tagged fields of its own.
+    /// Ends a struct that has no tagged fields. Does nothing in [`Form::Plain`].
     pub fn no_tagged(&mut self) {
         if self.form == Form::Compact {
             self.uvarint(0);
@@ -280,7 +281,7 @@ impl Writer {
     }
 }
 
-/// The tagged fields of one struct being written.
+/// Collects the tagged fields of one struct for [`Writer::tagged`].
 #[derive(Debug)]
 pub struct Tags {
     count: u32,
@@ -289,10 +290,11 @@ pub struct Tags {
 }
 
 impl Tags {
-    /// Writes field `tag` with the bytes that `write` gives it.
+    /// Adds the field `tag`, whose value is encoded by `write`.
     ///
     /// # Errors
-    /// Those of `write`, `TagOrder`, `TooLarge`.
+    /// [`WireError::TagOrder`] if `tag` is not greater than the previous tag, [`WireError::TooLarge`] if the size of
+    /// the value exceeds 32 bits, or any error from `write`.
     pub fn field(
         &mut self,
         tag: u32,

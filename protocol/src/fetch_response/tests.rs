@@ -1,4 +1,4 @@
-//! The written response against the generated message, which writes the same fields in one piece.
+//! Compares the output of `FetchResponseWriter` with the encoding of the generated `FetchResponse`.
 
 use super::*;
 use crate::api::ApiKey;
@@ -125,7 +125,7 @@ fn expected(version: i16, private: Option<&'static [u8]>) -> message::FetchRespo
 }
 
 #[test]
-fn every_version_is_byte_for_byte_the_generated_message() {
+fn output_matches_generated_message_in_every_version() {
     for version in FETCH_VERSIONS {
         for private in [None, (version >= PRIVATE_FROM).then_some(&b"\x01references"[..])] {
             let expected = expected(version, private);
@@ -147,7 +147,7 @@ fn records_are_not_copied() {
 }
 
 #[test]
-fn a_response_without_topics_is_one_piece_of_stated_length() {
+fn empty_response_is_one_buffer_with_correct_length() {
     for version in FETCH_VERSIONS {
         let start = FetchResponseStart { error_code: 70, ..START };
         let pieces = FetchResponseWriter::new(version, start, 0).unwrap().finish(&[], None).unwrap();
@@ -158,7 +158,7 @@ fn a_response_without_topics_is_one_piece_of_stated_length() {
 }
 
 #[test]
-fn a_buffer_is_used_again() {
+fn caller_provided_buffer_gives_same_output() {
     let mut buffer = BytesMut::with_capacity(1024);
     let first = FetchResponseWriter::over(buffer.split_off(0), 12, START, 0).unwrap().finish(&[], None).unwrap();
     let second = FetchResponseWriter::new(12, START, 0).unwrap().finish(&[], None).unwrap();
@@ -166,15 +166,15 @@ fn a_buffer_is_used_again() {
 }
 
 #[test]
-fn a_topic_called_otherwise_than_the_version_does_is_an_error() {
+fn topic_reference_must_match_version() {
     let by = |version, topic| FetchResponseWriter::new(version, START, 1).unwrap().topic(topic, 1).err();
     assert_eq!(by(12, TopicRef::Id(ID)), Some(WireError::Null));
     assert_eq!(by(13, TopicRef::Name("t")), Some(WireError::Null));
 }
 
 #[test]
-#[should_panic(expected = "all announced partitions are written")]
-fn a_missing_partition_is_our_own_mistake() {
+#[should_panic(expected = "fewer partitions written than declared")]
+fn missing_partition_panics() {
     let mut writer = FetchResponseWriter::new(12, START, 1).unwrap();
     writer.topic(TopicRef::Name("t"), 1).unwrap();
     let _ = writer.finish(&[], None);

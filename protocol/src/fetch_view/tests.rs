@@ -1,4 +1,4 @@
-//! The view against the generated message, which reads and writes the same request field by field.
+//! Compares `FetchView` with the generated `FetchRequest`.
 
 use super::*;
 use crate::codec::{decode_leading, encode_to_bytes};
@@ -113,7 +113,7 @@ fn as_message(view: &FetchView, version: i16) -> FetchRequest {
 }
 
 #[test]
-fn every_version_reads_what_the_message_wrote() {
+fn view_matches_generated_message_in_every_version() {
     for version in FETCH_VERSIONS {
         let request = request(version);
         let body = encode_to_bytes(&request, version).unwrap();
@@ -124,7 +124,7 @@ fn every_version_reads_what_the_message_wrote() {
 }
 
 #[test]
-fn a_consumer_is_no_replica() {
+fn consumer_fetch_has_no_replica() {
     for version in FETCH_VERSIONS {
         let request = FetchRequest { replica_id: -1, replica_state: ReplicaState::default(), ..request(version) };
         let view = decode(&encode_to_bytes(&request, version).unwrap(), version).unwrap();
@@ -133,17 +133,17 @@ fn a_consumer_is_no_replica() {
 }
 
 #[test]
-fn unknown_tagged_fields_are_passed_over() {
+fn unknown_tagged_fields_are_skipped() {
     let mut body = encode_to_bytes(&FetchRequest::default(), 12).unwrap().to_vec();
     assert_eq!(body.pop(), Some(0), "no tagged fields");
     body.extend_from_slice(&[2, 9, 3, 1, 2, 3, 0x80, 0xb4, 0x01, 1, 0xff]);
     let view = decode(&body, 12).unwrap();
-    // Below version 17 even our own tag is just an unknown one.
+    // Before version 17, the Sakia-specific tag is treated like any other unknown tag.
     assert_eq!(view.private_field(), None);
 }
 
 #[test]
-fn a_view_is_used_again_and_lets_its_frame_go() {
+fn view_is_reusable_and_cleared_after_error() {
     let mut view = FetchView::new();
     for version in FETCH_VERSIONS.rev() {
         let frame = encode_to_bytes(&request(version), version).unwrap();
@@ -155,7 +155,7 @@ fn a_view_is_used_again_and_lets_its_frame_go() {
 }
 
 #[test]
-fn other_versions_and_isolation_levels_are_refused() {
+fn unsupported_version_and_isolation_level_are_rejected() {
     let body = encode_to_bytes(&request(4), 4).unwrap();
     for version in [i16::MIN, -1, 0, 3, 19, i16::MAX] {
         assert_eq!(decode(&body, version).err(), Some(WireError::Version(version)));
@@ -165,11 +165,11 @@ fn other_versions_and_isolation_levels_are_refused() {
 }
 
 #[test]
-fn every_cut_is_refused_and_trailing_bytes_are_counted() {
+fn truncation_is_rejected_and_trailing_bytes_are_counted() {
     for version in FETCH_VERSIONS {
         let body = encode_to_bytes(&request(version), version).unwrap();
         for len in 0..body.len() {
-            assert!(decode(&body[..len], version).is_err(), "version {version} cut to {len}");
+            assert!(decode(&body[..len], version).is_err(), "version {version} truncated to {len}");
         }
         assert_eq!(decode(&body, version).unwrap().trailing(), 0);
         assert_eq!(decode(&[&body[..], &[0, 1, 0]].concat(), version).unwrap().trailing(), 3);
@@ -177,7 +177,7 @@ fn every_cut_is_refused_and_trailing_bytes_are_counted() {
 }
 
 #[test]
-fn damaged_bytes_are_refused_or_read_as_the_message_reads_them() {
+fn corrupt_request_decodes_like_generated_message() {
     for version in FETCH_VERSIONS {
         let body = encode_to_bytes(&request(version), version).unwrap();
         for position in 0..body.len() {
@@ -189,7 +189,7 @@ fn damaged_bytes_are_refused_or_read_as_the_message_reads_them() {
                 match (decode(&damaged, version), expected) {
                     (Ok(view), Ok((request, trailing))) => {
                         assert_eq!(view.trailing(), trailing);
-                        // Negative numbers become None in the view, so only the shape is compared.
+                        // The view maps negative values to `None`, so the requests cannot be compared field by field.
                         assert_eq!(view.topics().len(), request.topics.len());
                         assert_eq!(view.partition_count(), request.topics.iter().map(|t| t.partitions.len()).sum());
                         assert_eq!((view.max_bytes(), view.session_id()), (request.max_bytes, request.session_id));
@@ -204,7 +204,7 @@ fn damaged_bytes_are_refused_or_read_as_the_message_reads_them() {
 }
 
 #[test]
-fn hostile_counts_take_no_memory() {
+fn oversized_count_is_rejected_before_allocating() {
     let mut plain = vec![0xff; 4];
     plain.extend_from_slice(&[0; 13]);
     plain.extend_from_slice(&i32::MAX.to_be_bytes());

@@ -9,11 +9,11 @@ use crate::ids::Uuid;
 /// The CreateTopics request.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CreateTopicsRequest {
-    /// All versions.
+    /// Present in all versions.
     pub topics: Vec<CreatableTopic>,
-    /// All versions.
+    /// Present in all versions.
     pub timeout_ms: i32,
-    /// All versions.
+    /// Present in all versions.
     pub validate_only: bool,
 }
 
@@ -43,18 +43,22 @@ impl Encode for CreateTopicsRequest {
     }
 }
 
-/// Element of `CreateTopicsRequest::topics`.
+/// An element of `CreateTopicsRequest::topics`.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct CreatableTopic {
-    /// All versions.
+    /// Present in all versions.
     pub name: String,
-    /// -1: the broker's default, or as many as `assignments` has. All versions.
+    /// The partition count, or -1 to use `assignments` or the broker default.
+    ///
+    /// Present in all versions.
     pub num_partitions: i32,
-    /// -1: the broker's default, or as `assignments` says. All versions.
+    /// The replication factor, or -1 to use `assignments` or the broker default.
+    ///
+    /// Present in all versions.
     pub replication_factor: i16,
-    /// All versions.
+    /// Present in all versions.
     pub assignments: Vec<CreatableReplicaAssignment>,
-    /// All versions.
+    /// Present in all versions.
     pub configs: Vec<CreatableTopicConfig>,
 }
 
@@ -86,12 +90,12 @@ impl Encode for CreatableTopic {
     }
 }
 
-/// Element of `CreatableTopic::assignments`.
+/// An element of `CreatableTopic::assignments`.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct CreatableReplicaAssignment {
-    /// All versions.
+    /// Present in all versions.
     pub partition_index: i32,
-    /// All versions.
+    /// Present in all versions.
     pub broker_ids: Vec<i32>,
 }
 
@@ -114,12 +118,12 @@ impl Encode for CreatableReplicaAssignment {
     }
 }
 
-/// Element of `CreatableTopic::configs`.
+/// An element of `CreatableTopic::configs`.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct CreatableTopicConfig {
-    /// All versions.
+    /// Present in all versions.
     pub name: String,
-    /// All versions, nullable.
+    /// Present in all versions, nullable.
     pub value: Option<String>,
 }
 
@@ -145,9 +149,9 @@ impl Encode for CreatableTopicConfig {
 /// The CreateTopics response.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct CreateTopicsResponse {
-    /// All versions.
+    /// Present in all versions.
     pub throttle_time_ms: i32,
-    /// All versions.
+    /// Present in all versions.
     pub topics: Vec<CreatableTopicResult>,
 }
 
@@ -170,24 +174,24 @@ impl Encode for CreateTopicsResponse {
     }
 }
 
-/// Element of `CreateTopicsResponse::topics`.
+/// An element of `CreateTopicsResponse::topics`.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CreatableTopicResult {
-    /// All versions.
+    /// Present in all versions.
     pub name: String,
-    /// Version 7+.
+    /// Present from version 7.
     pub topic_id: Uuid,
-    /// All versions.
+    /// Present in all versions.
     pub error_code: i16,
-    /// All versions, nullable.
+    /// Present in all versions, nullable.
     pub error_message: Option<String>,
-    /// Version 5+.
+    /// Present from version 5.
     pub num_partitions: i32,
-    /// Version 5+.
+    /// Present from version 5.
     pub replication_factor: i16,
-    /// Version 5+, nullable.
+    /// Present from version 5, nullable.
     pub configs: Option<Vec<CreatableTopicConfigs>>,
-    /// Version 5+, tagged field 0.
+    /// Present from version 5, tagged field 0.
     pub topic_config_error_code: i16,
 }
 
@@ -257,18 +261,18 @@ impl Encode for CreatableTopicResult {
     }
 }
 
-/// Element of `CreatableTopicResult::configs`.
+/// An element of `CreatableTopicResult::configs`.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CreatableTopicConfigs {
-    /// All versions.
+    /// Present in all versions.
     pub name: String,
-    /// All versions, nullable.
+    /// Present in all versions, nullable.
     pub value: Option<String>,
-    /// All versions.
+    /// Present in all versions.
     pub read_only: bool,
-    /// All versions.
+    /// Present in all versions.
     pub config_source: i8,
-    /// All versions.
+    /// Present in all versions.
     pub is_sensitive: bool,
 }
 

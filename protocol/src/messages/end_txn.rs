@@ -8,13 +8,13 @@ use crate::codec::{Decode, Encode, Reader, WireError, Writer};
 /// The EndTxn request.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct EndTxnRequest {
-    /// All versions.
+    /// Present in all versions.
     pub transactional_id: String,
-    /// All versions.
+    /// Present in all versions.
     pub producer_id: i64,
-    /// All versions.
+    /// Present in all versions.
     pub producer_epoch: i16,
-    /// All versions.
+    /// Present in all versions.
     pub committed: bool,
 }
 
@@ -47,13 +47,13 @@ impl Encode for EndTxnRequest {
 /// The EndTxn response.
 #[derive(Clone, PartialEq, Debug)]
 pub struct EndTxnResponse {
-    /// All versions.
+    /// Present in all versions.
     pub throttle_time_ms: i32,
-    /// All versions.
+    /// Present in all versions.
     pub error_code: i16,
-    /// Version 5+.
+    /// Present from version 5.
     pub producer_id: i64,
-    /// Version 5+.
+    /// Present from version 5.
     pub producer_epoch: i16,
 }
 

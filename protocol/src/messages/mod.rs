@@ -1,8 +1,8 @@
-//! One file per Kafka request, with its response and their parts. Generated from `schema/` by `sakia-codegen`;
-//! do not edit.
+//! Request and response types, one module per API. Generated from `schema/` by `sakia-codegen`; do not edit.
 //!
-//! Fields have Kafka's names; a field that a version does not have reads as its default and is not written. What
-//! may be null in some version is an `Option`, null by default.
+//! Fields use Kafka's names. A field that does not exist in a version is omitted when encoding and gets its
+//! default value when decoding. A field that is nullable in any version is an `Option` that defaults to
+//! `None`.
 
 pub mod add_offsets_to_txn;
 pub mod add_partitions_to_txn;
@@ -57,7 +57,8 @@ pub mod sync_group;
 pub mod txn_offset_commit;
 pub mod write_txn_markers;
 
-/// Hands every api with a message to macro `$visit`: key, module, versions, first flexible version, types.
+/// Invokes the macro `$visit` with a list of all generated APIs. Each entry has the API key, module,
+/// version range, first flexible version, request type and response type.
 #[macro_export]
 macro_rules! for_each_api {
     ($visit:ident) => {

@@ -1,4 +1,4 @@
-//! The view against the generated message, which reads and writes the same request field by field.
+//! Compares `ProduceView` with the generated `ProduceRequest`.
 
 use super::*;
 use crate::codec::{decode_leading, encode_to_bytes};
@@ -39,7 +39,7 @@ fn decode(body: &[u8], version: i16) -> Result<ProduceView, WireError> {
     view.decode(&framed(body), HEADER.len(), version).map(|()| view)
 }
 
-/// The view as the generated message, null records as empty ones.
+/// Converts the view to the generated message. Null records become empty records.
 fn as_message(view: &ProduceView) -> ProduceRequest {
     let topic = |topic: ProduceTopic<'_>| {
         let (name, topic_id) = match topic.topic() {
@@ -68,7 +68,7 @@ fn without_null(mut request: ProduceRequest) -> ProduceRequest {
 }
 
 #[test]
-fn every_version_reads_what_the_message_wrote() {
+fn view_matches_generated_message_in_every_version() {
     for version in PRODUCE_VERSIONS {
         let request = request(version);
         let body = encode_to_bytes(&request, version).unwrap();
@@ -91,7 +91,7 @@ fn records_are_slices_of_the_frame() {
 }
 
 #[test]
-fn other_versions_are_refused() {
+fn unsupported_versions_are_rejected() {
     let body = encode_to_bytes(&request(3), 3).unwrap();
     for version in [i16::MIN, -1, 0, 2, 14, i16::MAX] {
         assert_eq!(decode(&body, version).err(), Some(WireError::Version(version)));
@@ -99,11 +99,11 @@ fn other_versions_are_refused() {
 }
 
 #[test]
-fn every_cut_is_refused_and_trailing_bytes_are_counted() {
+fn truncation_is_rejected_and_trailing_bytes_are_counted() {
     for version in PRODUCE_VERSIONS {
         let body = encode_to_bytes(&request(version), version).unwrap();
         for len in 0..body.len() {
-            assert!(decode(&body[..len], version).is_err(), "version {version} cut to {len}");
+            assert!(decode(&body[..len], version).is_err(), "version {version} truncated to {len}");
         }
         assert_eq!(decode(&body, version).unwrap().trailing(), 0);
         assert_eq!(decode(&[&body[..], &[0, 1, 0]].concat(), version).unwrap().trailing(), 3);
@@ -111,7 +111,7 @@ fn every_cut_is_refused_and_trailing_bytes_are_counted() {
 }
 
 #[test]
-fn damaged_bytes_give_what_the_message_gives() {
+fn corrupt_request_decodes_like_generated_message() {
     for version in PRODUCE_VERSIONS {
         let body = encode_to_bytes(&request(version), version).unwrap();
         for position in 0..body.len() {
@@ -133,15 +133,16 @@ fn damaged_bytes_give_what_the_message_gives() {
 }
 
 #[test]
-fn hostile_counts_take_no_memory() {
-    // Version 3: null transaction, acks, timeout, then a count of topics; version 9 likewise, compact.
+fn oversized_count_is_rejected_before_allocating() {
+    // Both bodies contain a null transactional ID, acks, a timeout and a huge topic count. The first uses version 3 and
+    // the second the compact encoding of version 9.
     let mut plain = vec![0xff, 0xff, 0, 1, 0, 0, 0, 0];
     plain.extend_from_slice(&i32::MAX.to_be_bytes());
     assert_eq!(decode(&plain, 3).err(), Some(WireError::CountAboveFrame(i32::MAX.cast_unsigned())));
     let compact = [0, 0, 1, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0x0f];
     assert_eq!(decode(&compact, 9).err(), Some(WireError::CountAboveFrame(u32::MAX - 1)));
 
-    // As many partitions as fit into a large frame: refused at the bound.
+    // A partition count that fits in the frame is still rejected if it exceeds `PARTITIONS_MAX`.
     let mut body = vec![0xff, 0xff, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, b't'];
     let count = crate::topic_ref::PARTITIONS_MAX + 1;
     body.extend_from_slice(&i32::try_from(count).unwrap().to_be_bytes());
@@ -150,7 +151,7 @@ fn hostile_counts_take_no_memory() {
 }
 
 #[test]
-fn acks_are_minus_one_to_one() {
+fn only_valid_acks_values_are_accepted() {
     let acks: Vec<_> = [-2, -1, 0, 1, 2].into_iter().map(Acks::from_wire).collect();
     assert_eq!(acks, [None, Some(Acks::All), Some(Acks::None), Some(Acks::Leader), None]);
 }

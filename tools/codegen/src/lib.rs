@@ -1,9 +1,10 @@
-//! Writes the message types of `sakia-protocol` from our own tables of Kafka's messages.
+//! Generates the message types of `sakia-protocol` from the schema files in `protocol/schema`.
 //!
-//! Path: from `protocol/schema/*.txt` (`schema`, notation there) to `protocol/src/messages/*.rs` (`render`). The output
-//! is checked in; a test holds it equal to what this crate would write, `cargo run -p sakia-codegen` rewrites it.
+//! [`parse`] reads each schema file into the model in [`schema`], which also documents the notation. `render` turns the
+//! model into the modules in `protocol/src/messages`. The output is checked in, and a test verifies that it is up to
+//! date. Run `cargo run -p sakia-codegen` to regenerate it.
 //!
-//! Invariant: the same tables give the same bytes; nothing depends on the order of a directory or a hash map.
+//! The output is deterministic. It does not depend on directory order or hash map iteration order.
 
 pub mod parse;
 mod render;
@@ -16,25 +17,25 @@ use std::process::{Command, Stdio};
 
 use schema::Api;
 
-/// A generated file.
+/// A generated source file.
 #[derive(Debug)]
 pub struct SourceFile {
-    /// Where it belongs.
+    /// The path to which the file is written.
     pub path: PathBuf,
-    /// What it holds.
+    /// The formatted source code.
     pub text: String,
 }
 
-/// The folder of the protocol crate.
+/// Returns the root directory of the protocol crate.
 #[must_use]
 pub fn protocol_folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../protocol")
 }
 
-/// Reads every table, ordered by api key.
+/// Parses all schema files and returns them sorted by API key.
 ///
 /// # Errors
-/// The file and line of the first mistake.
+/// A message with the path of the first file that cannot be read or parsed, and the line of a syntax error.
 pub fn read_tables() -> Result<Vec<Api>, String> {
     let folder = protocol_folder().join("schema");
     let entries = fs::read_dir(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
@@ -50,10 +51,10 @@ pub fn read_tables() -> Result<Vec<Api>, String> {
     Ok(apis)
 }
 
-/// What the message files should hold.
+/// Generates the contents of all files in `protocol/src/messages` without writing them.
 ///
 /// # Errors
-/// A sentence: a mistake in a table, or rustfmt cannot be run.
+/// A message if a schema file is invalid or rustfmt fails.
 pub fn generate() -> Result<Vec<SourceFile>, String> {
     let apis = read_tables()?;
     let folder = protocol_folder().join("src/messages");
@@ -65,7 +66,7 @@ pub fn generate() -> Result<Vec<SourceFile>, String> {
     Ok(files)
 }
 
-/// Passes source text through rustfmt with the repository's settings.
+/// Formats `source` with rustfmt, using the repository's configuration.
 fn formatted(source: &str) -> Result<String, String> {
     let run = || -> io::Result<(bool, Vec<u8>)> {
         let settings = protocol_folder().join("../rustfmt.toml");
@@ -75,14 +76,14 @@ fn formatted(source: &str) -> Result<String, String> {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
-        // rustfmt reads all of its input before it writes, so neither pipe can fill up against the other.
-        rustfmt.stdin.take().expect("standard input was asked for above").write_all(source.as_bytes())?;
+        // rustfmt reads all of its input before it writes any output, so the two pipes cannot deadlock.
+        rustfmt.stdin.take().expect("stdin is piped").write_all(source.as_bytes())?;
         let output = rustfmt.wait_with_output()?;
         Ok((output.status.success(), output.stdout))
     };
     match run() {
         Ok((true, stdout)) => String::from_utf8(stdout).map_err(|error| format!("rustfmt: {error}")),
-        Ok((false, _)) => Err(format!("rustfmt refuses the generated text:\n{source}")),
-        Err(error) => Err(format!("rustfmt cannot be run: {error}")),
+        Ok((false, _)) => Err(format!("rustfmt rejected the generated code:\n{source}")),
+        Err(error) => Err(format!("failed to run rustfmt: {error}")),
     }
 }

@@ -1,4 +1,4 @@
-//! Rewrites `protocol/src/messages` from `protocol/schema`.
+//! Regenerates `protocol/src/messages` from `protocol/schema` and prints the paths of the files that changed.
 
 use std::fs;
 use std::process::ExitCode;

@@ -1,8 +1,8 @@
-//! Reads a table. Pure. The notation is in `schema`.
+//! Parses schema files. The `schema` module documents the notation.
 
 use crate::schema::{Api, Field, Fixed, Struct, Type, Versions};
 
-/// One line: its number, its depth and what it says.
+/// A non-empty schema line, split into its indentation depth, words and trailing comment.
 struct Line<'a> {
     number: usize,
     depth: usize,
@@ -10,10 +10,10 @@ struct Line<'a> {
     comment: &'a str,
 }
 
-/// Reads the text of one table.
+/// Parses the text of one schema file.
 ///
 /// # Errors
-/// A sentence with the line of the first mistake.
+/// A message that describes the first error and gives its line number or field name.
 pub fn parse(text: &str) -> Result<Api, String> {
     let mut comment = Vec::new();
     let mut lines = Vec::new();
@@ -27,7 +27,7 @@ pub fn parse(text: &str) -> Result<Api, String> {
             comment.push(note.trim().to_owned());
         }
     }
-    let (head, rest) = lines.split_first().ok_or("the table is empty")?;
+    let (head, rest) = lines.split_first().ok_or("schema file is empty")?;
     let mut api = heading(head).ok_or_else(|| at(head, "expected `api Name key versions a-b flexible c`"))?;
     api.comment = comment;
     body(&mut api, rest)?;
@@ -51,7 +51,7 @@ fn heading(line: &Line<'_>) -> Option<Api> {
     })
 }
 
-/// `3`, `3+` or `3-5`.
+/// Parses a version range of the form `3`, `3+` or `3-5`.
 fn range(word: &str) -> Option<Versions> {
     if let Some(first) = word.strip_suffix('+') {
         return Some(Versions { first: first.parse().ok()?, last: i16::MAX });
@@ -79,7 +79,7 @@ fn body(api: &mut Api, lines: &[Line<'_>]) -> Result<(), String> {
     Ok(())
 }
 
-/// Reads the fields below line `head` into `part`; returns the first line that is not below it.
+/// Parses the fields nested under line `head` into `part` and returns the index of the first line after them.
 fn fields(api: &mut Api, mut part: Struct, lines: &[Line<'_>], head: usize) -> Result<usize, String> {
     let slot = api.structs.len();
     api.structs.push(part.clone());
@@ -88,22 +88,22 @@ fn fields(api: &mut Api, mut part: Struct, lines: &[Line<'_>], head: usize) -> R
         return Ok(next);
     };
     while let Some(line) = lines.get(next).filter(|line| line.depth == depth) {
-        let field = field(line, part.versions).ok_or_else(|| at(line, "not a field of versions that exist"))?;
+        let field = field(line, part.versions).ok_or_else(|| at(line, "invalid field definition or version range"))?;
         let inside = lines.get(next + 1).is_some_and(|below| below.depth > depth);
         next = match (inside, element(&field.kind)) {
             (true, Type::Struct(name)) => {
-                let relation = if matches!(field.kind, Type::List(_)) { "Element" } else { "Value" };
-                let comment = format!("{relation} of `{}::{}`.", part.name, field.name);
+                let relation = if matches!(field.kind, Type::List(_)) { "An element of" } else { "The value of" };
+                let comment = format!("{relation} `{}::{}`.", part.name, field.name);
                 let inner = Struct { name: name.clone(), comment, versions: field.versions, fields: Vec::new() };
                 fields(api, inner, lines, next)?
             }
-            (true, _) => return Err(at(line, "only a struct has fields inside")),
+            (true, _) => return Err(at(line, "only a struct can have nested fields")),
             (false, _) => next + 1,
         };
         part.fields.push(field);
     }
     if let Some(line) = lines.get(next).filter(|line| line.depth > lines[head].depth) {
-        return Err(at(line, "odd indentation"));
+        return Err(at(line, "inconsistent indentation"));
     }
     api.structs[slot] = part;
     Ok(next)
@@ -159,26 +159,26 @@ fn kind_of(word: &str) -> Option<Type> {
     })
 }
 
-/// What must hold of a whole table.
+/// Validates the constraints that span a whole schema file.
 fn check(api: &Api) -> Result<(), String> {
     let names: Vec<&str> = api.structs.iter().map(|part| part.name.as_str()).collect();
     for (index, part) in api.structs.iter().enumerate() {
         if names[..index].contains(&part.name.as_str()) {
-            return Err(format!("two structs are called {}", part.name));
+            return Err(format!("duplicate struct {}", part.name));
         }
         let mut above = None;
         for field in &part.fields {
             if let Type::Struct(name) = element(&field.kind)
                 && !names.contains(&name.as_str())
             {
-                return Err(format!("{}::{}: there is no struct {name}", part.name, field.name));
+                return Err(format!("{}::{}: unknown struct {name}", part.name, field.name));
             }
             if let Some(tag) = field.tag {
                 if above.is_some_and(|above| tag <= above) {
-                    return Err(format!("{}::{}: tags must grow", part.name, field.name));
+                    return Err(format!("{}::{}: tags must be in ascending order", part.name, field.name));
                 }
                 if !api.is_flexible(field.versions.first) {
-                    return Err(format!("{}::{}: tagged in a plain version", part.name, field.name));
+                    return Err(format!("{}::{}: tagged field in a non-flexible version", part.name, field.name));
                 }
                 above = Some(tag);
             }
@@ -186,7 +186,7 @@ fn check(api: &Api) -> Result<(), String> {
     }
     let sides = [format!("{}Request", api.name), format!("{}Response", api.name)];
     if names.len() < 2 || !sides.iter().all(|side| names.contains(&side.as_str())) {
-        return Err("a table has one request and one response".to_owned());
+        return Err("schema must define a request and a response".to_owned());
     }
     Ok(())
 }
@@ -199,7 +199,7 @@ mod tests {
                          text string\n    id uuid 4+\n  wait i32 3-4 tag 0 default -1\nresponse\n  code i16\n";
 
     #[test]
-    fn a_table_becomes_structs_in_order() {
+    fn schema_parses_into_structs_in_order() {
         let api = parse(TABLE).unwrap();
         assert_eq!((api.key, api.module().as_str(), api.versions.to_string().as_str()), (7, "ask", "1-4"));
         let names: Vec<&str> = api.structs.iter().map(|part| part.name.as_str()).collect();
@@ -212,15 +212,15 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_refused_by_line() {
+    fn schema_errors_report_their_location() {
         for (from, to, error) in [
             ("flexible 3", "flexible", "line 2: expected `api Name key versions a-b flexible c`"),
-            ("code i16", "code i15", "line 9: not a field of versions that exist"),
-            ("uuid 4+", "uuid 5+", "line 6: not a field of versions that exist"),
-            ("[]Name null", "[]string null", "line 4: only a struct has fields inside"),
-            ("response", "request", "two structs are called AskRequest"),
-            ("code i16", "code Code", "AskResponse::code: there is no struct Code"),
-            ("3-4 tag 0", "2-4 tag 0", "AskRequest::wait: tagged in a plain version"),
+            ("code i16", "code i15", "line 9: invalid field definition or version range"),
+            ("uuid 4+", "uuid 5+", "line 6: invalid field definition or version range"),
+            ("[]Name null", "[]string null", "line 4: only a struct can have nested fields"),
+            ("response", "request", "duplicate struct AskRequest"),
+            ("code i16", "code Code", "AskResponse::code: unknown struct Code"),
+            ("3-4 tag 0", "2-4 tag 0", "AskRequest::wait: tagged field in a non-flexible version"),
         ] {
             assert_eq!(parse(&TABLE.replace(from, to)).unwrap_err(), error);
         }

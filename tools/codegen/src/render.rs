@@ -1,24 +1,27 @@
-//! Writes the Rust of one table. Pure; the text is not yet formatted.
+//! Renders a parsed schema as unformatted Rust source code.
 //!
-//! A struct is read by one struct literal, field by field in wire order; a field that its version does not have gets its
-//! default. A field is only asked about versions where its struct does not answer already.
+//! Each struct is decoded by a single struct literal that reads its fields in wire order. A field that does not exist
+//! in the version gets its default value. A version check is emitted only where the version range of the enclosing
+//! struct does not already imply it.
 
 use std::fmt::Write;
 
 use crate::schema::{Api, Field, Fixed, Struct, Type, Versions};
 
-/// `messages/mod.rs`.
+/// Renders `messages/mod.rs`.
 pub fn index(apis: &[Api]) -> String {
     let mut out = String::from(
-        "//! One file per Kafka request, with its response and their parts. Generated from `schema/` by `sakia-codegen`;\n\
-         //! do not edit.\n//!\n\
-         //! Fields have Kafka's names; a field that a version does not have reads as its default and is not written. What\n\
-         //! may be null in some version is an `Option`, null by default.\n\n",
+        "//! Request and response types, one module per API. Generated from `schema/` by `sakia-codegen`; do not edit.\n\
+         //!\n\
+         //! Fields use Kafka's names. A field that does not exist in a version is omitted when encoding and gets its\n\
+         //! default value when decoding. A field that is nullable in any version is an `Option` that defaults to\n\
+         //! `None`.\n\n",
     );
     for api in apis {
         out += &format!("pub mod {};\n", api.module());
     }
-    out += "\n/// Hands every api with a message to macro `$visit`: key, module, versions, first flexible version, types.\n\
+    out += "\n/// Invokes the macro `$visit` with a list of all generated APIs. Each entry has the API key, module,\n\
+            /// version range, first flexible version, request type and response type.\n\
             #[macro_export]\nmacro_rules! for_each_api {\n    ($visit:ident) => {\n        $visit! {\n";
     for api in apis {
         let flexible = api.flexible_from.unwrap_or(i16::MAX);
@@ -35,7 +38,7 @@ pub fn index(apis: &[Api]) -> String {
     out + "        }\n    };\n}\n"
 }
 
-/// `messages/<api>.rs`.
+/// Renders `messages/<api>.rs`.
 pub fn module(api: &Api) -> String {
     let mut body = String::new();
     for part in &api.structs {
@@ -75,7 +78,7 @@ fn imports(body: &str) -> String {
     out
 }
 
-/// The definition of a struct, its default and both directions.
+/// Renders a struct definition with its `Default`, `Decode` and `Encode` implementations.
 fn structure(api: &Api, part: &Struct) -> String {
     let derived = part.fields.iter().all(|field| field.default.is_none());
     let mut out = format!(
@@ -98,21 +101,25 @@ fn structure(api: &Api, part: &Struct) -> String {
     out + &decode(api, part) + &encode(api, part)
 }
 
-/// The documentation of a field: what it means and where it exists.
+/// Renders the doc comment of a field: its description, followed by its versions, nullability and tag.
 fn describe(api: &Api, part: &Struct, field: &Field) -> String {
-    let mut out = if field.comment.is_empty() { String::new() } else { format!("{} ", field.comment) };
+    let mut out = if field.comment.is_empty() { String::new() } else { format!("{}\n///\n/// ", field.comment) };
     let versions = if field.versions.covers(part.versions) {
-        "All versions".to_owned()
+        "Present in all versions".to_owned()
     } else if field.versions.last == api.versions.last {
-        format!("Version {}+", field.versions.first)
+        format!("Present from version {}", field.versions.first)
     } else {
-        format!("Version {}", field.versions)
+        let noun = if field.versions.first == field.versions.last { "version" } else { "versions" };
+        format!("Present in {noun} {}", field.versions)
     };
     out += &versions;
     if let Some(nullable) = field.nullable {
         let from = nullable.first;
-        out +=
-            &if nullable.covers(field.versions) { ", nullable".to_owned() } else { format!(", nullable from {from}") };
+        out += &if nullable.covers(field.versions) {
+            ", nullable".to_owned()
+        } else {
+            format!(", nullable from version {from}")
+        };
     }
     if let Some(tag) = field.tag {
         out += &format!(", tagged field {tag}");
@@ -136,7 +143,7 @@ fn rust_kind(kind: &Type) -> String {
     }
 }
 
-/// Name of the reader's and writer's method.
+/// Returns the name of the `Reader` and `Writer` method for a fixed-size type.
 fn read_fixed(fixed: Fixed) -> &'static str {
     match fixed {
         Fixed::Bool => "bool",
@@ -166,7 +173,7 @@ fn default(field: &Field) -> String {
     }
 }
 
-/// A long number with its digits in groups of three.
+/// Inserts `_` digit separators into an integer literal of six or more digits.
 fn grouped(value: &str) -> String {
     let digits = value.trim_start_matches('-');
     if digits.len() < 6 || !digits.bytes().all(|c| c.is_ascii_digit()) {
@@ -182,7 +189,8 @@ fn grouped(value: &str) -> String {
     out
 }
 
-/// The question whether `version` is one of `asked`, given that it is one of `known`; `None` if it surely is.
+/// Renders the condition that `version` is in `required`, given that it is in `known`. Returns `None` if the condition
+/// always holds.
 fn question(asked: Versions, known: Versions) -> Option<String> {
     let above = asked.first > known.first;
     let below = asked.last < known.last;
@@ -195,12 +203,12 @@ fn question(asked: Versions, known: Versions) -> Option<String> {
     }
 }
 
-/// Whether a struct is a whole message.
+/// Returns `true` if `part` is the top-level request or response.
 fn is_message(api: &Api, part: &Struct) -> bool {
     part.name == api.request().name || part.name == api.response().name
 }
 
-/// Whether some version of the struct ends in tagged fields.
+/// Returns `true` if any version of the struct ends with tagged fields.
 fn ends_tagged(api: &Api, part: &Struct) -> bool {
     api.is_flexible(part.versions.last)
 }
@@ -231,7 +239,8 @@ fn decode(api: &Api, part: &Struct) -> String {
     )
 }
 
-/// Name of the parameter `version`, by whether `body` uses it (a field may be called so too).
+/// Returns `version` if `body` uses that parameter and `_version` otherwise. A plain substring search would also match
+/// fields named `version`.
 fn version_name(body: &str) -> &'static str {
     let uses = ["(version)", ", version)", "version >= ", "version <= ", "version == ", "&version"];
     if uses.iter().any(|form| body.contains(form)) { "version" } else { "_version" }
@@ -241,7 +250,7 @@ fn size_min(api: &Api, part: &Struct) -> String {
     let size = (part.versions.first..=part.versions.last)
         .map(|version| api.struct_size_min(part, version))
         .min()
-        .expect("a range of versions is not empty");
+        .expect("version range must not be empty");
     format!("const SIZE_MIN: usize = {size};\n\n")
 }
 
@@ -255,7 +264,7 @@ fn read_or_default(field: &Field, around: Versions) -> String {
     }
 }
 
-/// Reads a field of a version that has it.
+/// Renders the expression that decodes `field` in a version in which it exists.
 fn read(field: &Field) -> String {
     let plain = read_plain(&field.kind);
     let Some(nullable) = field.nullable else { return plain };
@@ -264,7 +273,7 @@ fn read(field: &Field) -> String {
         Type::Bytes => "r.nullable_bytes()?",
         Type::List(_) => "r.nullable_array(version)?",
         Type::Struct(_) => "r.nullable_struct(version)?",
-        Type::Fixed(_) => unreachable!("a number cannot be null"),
+        Type::Fixed(_) => unreachable!("fixed-size types are not nullable"),
     };
     match question(nullable, field.versions) {
         None => null.to_owned(),
@@ -285,7 +294,7 @@ fn read_plain(kind: &Type) -> String {
 fn read_tagged(fields: &[&Field], around: Versions) -> String {
     let mut out = String::from("r.tagged(|tag, r| {\nmatch tag {\n");
     for field in fields {
-        let tag = field.tag.expect("only tagged fields come here");
+        let tag = field.tag.expect("field must be tagged");
         let guard = question(field.versions, around).map_or(String::new(), |question| format!(" if {question}"));
         out += &format!("{tag}{guard} => out.{} = {},\n", field.name, read(field));
     }
@@ -318,7 +327,7 @@ fn encode(api: &Api, part: &Struct) -> String {
     )
 }
 
-/// Writes a field of a version that has it.
+/// Renders the statement that encodes `field` in a version in which it exists.
 fn write_nullable(field: &Field) -> String {
     let place = format!("self.{}", field.name);
     let Some(nullable) = field.nullable else { return write_plain(&field.kind, &place) };
@@ -327,7 +336,7 @@ fn write_nullable(field: &Field) -> String {
         Type::Bytes => format!("w.nullable_bytes({place}.as_deref())?;"),
         Type::List(_) => format!("w.nullable_array({place}.as_deref(), version)?;"),
         Type::Struct(_) => format!("w.nullable_struct({place}.as_ref(), version)?;"),
-        Type::Fixed(_) => unreachable!("a number cannot be null"),
+        Type::Fixed(_) => unreachable!("fixed-size types are not nullable"),
     };
     match question(nullable, field.versions) {
         None => null,
@@ -352,26 +361,27 @@ fn write_reference(kind: &Type, reference: &str) -> String {
         Type::Bytes => format!("w.bytes({reference})?;"),
         Type::List(_) => format!("w.array({reference}, version)?;"),
         Type::Struct(_) => format!("{reference}.encode(w, version)?;"),
-        Type::Fixed(_) => unreachable!("a number is passed by value"),
+        Type::Fixed(_) => unreachable!("fixed-size types are passed by value"),
     }
 }
 
 fn write_tagged(fields: &[&Field], around: Versions) -> String {
     let mut out = String::from("w.tagged(|tags| {\n");
     for field in fields {
-        let tag = field.tag.expect("only tagged fields come here");
+        let tag = field.tag.expect("field must be tagged");
         let guard = question(field.versions, around).map_or(String::new(), |question| format!("{question} && "));
         let write = write_nullable(field);
         let write = match write.strip_suffix("?;") {
             Some(fallible) => format!("|w| {fallible}"),
             None => format!("|w| {{\n{write}\nOk(())\n}}"),
         };
-        write!(out, "if {guard}{} {{\ntags.field({tag}, {write})?;\n}}\n", is_set(field)).expect("a string grows");
+        write!(out, "if {guard}{} {{\ntags.field({tag}, {write})?;\n}}\n", is_set(field))
+            .expect("writing to a String cannot fail");
     }
     out + "Ok(())\n})?;\n"
 }
 
-/// Whether a tagged field differs from its default.
+/// Renders the condition that a tagged field differs from its default value.
 fn is_set(field: &Field) -> String {
     let place = format!("self.{}", field.name);
     match &field.kind {

@@ -1,49 +1,55 @@
-//! What a table says about one Kafka request and its response. Pure.
+//! The model of a schema file, which describes the request and response of one API.
 //!
-//! One file per request, in a notation of our own; `#` starts a comment, deeper indentation means "inside":
+//! Each API has one file. `#` starts a comment, and indentation nests fields inside a struct:
+//!
 //! ```text
-//! # What the request is for (becomes the file's documentation).
+//! # A description of the API, which becomes the module documentation.
 //! api Metadata 3 versions 0-13 flexible 9
 //! request
-//!   topics []MetadataRequestTopic null 1+   # what the field means
+//!   topics []MetadataRequestTopic null 1+   # A description of the field.
 //!     topic_id uuid 10+
 //!     name string null 10+
 //!   allow_auto_topic_creation bool 4+ default true
 //! response
 //!   ...
-//! struct Shared                             # used by name on both sides
+//! struct Shared                             # A struct that several fields refer to by name.
 //!   ...
 //! ```
-//! A field is `name type [versions] [null versions] [tag number] [default value]`; versions are `3`, `3+` or `3-5`, and
-//! without them the field is in every version. A tagged field is only ever tagged. Types: `bool i8 i16 u16 i32 i64 f64
-//! uuid string bytes`, a struct's name, or `[]` and one of these. A nullable field is null by default.
+//!
+//! A field is written as `name type [versions] [null versions] [tag number] [default value]`.
+//!
+//! - A version range is `3`, `3+` or `3-5`. A field without one exists in every version.
+//! - A type is one of `bool i8 i16 u16 i32 i64 f64 uuid string bytes` or a struct name. The prefix `[]` makes it an
+//!   array.
+//! - A field with a tag is a tagged field in all of its versions.
+//! - A nullable field defaults to null.
 
 use std::fmt;
 
-/// Inclusive range of versions.
+/// An inclusive range of message versions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Versions {
-    /// First.
+    /// The lowest version in the range.
     pub first: i16,
-    /// Last.
+    /// The highest version in the range.
     pub last: i16,
 }
 
 impl Versions {
-    /// Those in both ranges.
+    /// Returns the intersection of the two ranges, or `None` if it is empty.
     #[must_use]
     pub fn and(self, other: Self) -> Option<Self> {
         let both = Self { first: self.first.max(other.first), last: self.last.min(other.last) };
         (both.first <= both.last).then_some(both)
     }
 
-    /// Whether `version` is one of them.
+    /// Returns `true` if `version` is in the range.
     #[must_use]
     pub fn contains(self, version: i16) -> bool {
         self.first <= version && version <= self.last
     }
 
-    /// Whether all of `other` are among them.
+    /// Returns `true` if every version of `other` is in the range.
     #[must_use]
     pub fn covers(self, other: Self) -> bool {
         self.contains(other.first) && self.contains(other.last)
@@ -56,29 +62,29 @@ impl fmt::Display for Versions {
     }
 }
 
-/// A field that is a number or another fixed piece.
+/// A field type with a fixed encoded size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fixed {
-    /// One byte, 0 or 1.
+    /// A boolean, encoded as one byte.
     Bool,
-    /// One byte.
+    /// A signed 8-bit integer.
     I8,
-    /// Two bytes.
+    /// A signed 16-bit integer.
     I16,
-    /// Two bytes, unsigned.
+    /// An unsigned 16-bit integer.
     U16,
-    /// Four bytes.
+    /// A signed 32-bit integer.
     I32,
-    /// Eight bytes.
+    /// A signed 64-bit integer.
     I64,
-    /// A double.
+    /// A 64-bit floating-point number.
     F64,
-    /// Sixteen bytes.
+    /// A 16-byte UUID.
     Uuid,
 }
 
 impl Fixed {
-    /// Bytes on the wire.
+    /// Returns the encoded size in bytes.
     #[must_use]
     pub fn size(self) -> usize {
         match self {
@@ -91,72 +97,72 @@ impl Fixed {
     }
 }
 
-/// Type of a field or of a list's elements.
+/// The type of a field or array element.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Type {
-    /// A fixed number of bytes.
+    /// A type with a fixed encoded size.
     Fixed(Fixed),
-    /// UTF-8 text.
+    /// A length-prefixed UTF-8 string.
     String,
-    /// A byte range.
+    /// A length-prefixed byte string.
     Bytes,
-    /// A struct of the same file.
+    /// The named struct, which must be defined in the same schema file.
     Struct(String),
-    /// A list.
+    /// An array of the given element type.
     List(Box<Type>),
 }
 
-/// One field.
+/// The definition of a field in a struct.
 #[derive(Clone, Debug)]
 pub struct Field {
-    /// Kafka's name in snake case.
+    /// Kafka's name for the field, in snake case.
     pub name: String,
-    /// What it holds.
+    /// The type of the field's value.
     pub kind: Type,
-    /// Where it exists.
+    /// The versions in which the field exists.
     pub versions: Versions,
-    /// Where it may be null; `Some` makes the Rust type an `Option`.
+    /// The versions in which the field may be null. If set, the generated field is an `Option`.
     pub nullable: Option<Versions>,
-    /// Its number among the tagged fields of its struct.
+    /// The tag, if this is a tagged field.
     pub tag: Option<u32>,
-    /// Its value when absent, if not zero, empty or null.
+    /// The default value, if it is not zero, empty or null.
     pub default: Option<String>,
-    /// What it means.
+    /// The description for the generated doc comment.
     pub comment: String,
 }
 
-/// One struct: a request, a response or a part of one.
+/// The definition of a request, a response or a struct nested in one.
 #[derive(Clone, Debug)]
 pub struct Struct {
-    /// Kafka's name.
+    /// Kafka's name for the struct.
     pub name: String,
-    /// What it stands for.
+    /// The description for the generated doc comment.
     pub comment: String,
-    /// The versions in which it can occur.
+    /// The versions in which the struct can occur.
     pub versions: Versions,
-    /// Its fields, in wire order.
+    /// The fields in wire order.
     pub fields: Vec<Field>,
 }
 
-/// One request with its response.
+/// The definition of one API, with its request and response.
 #[derive(Clone, Debug)]
 pub struct Api {
-    /// Kafka's name.
+    /// The name of the API, for example `Metadata`.
     pub name: String,
-    /// Kafka's number.
+    /// The numeric API key.
     pub key: i16,
-    /// What the request is for.
+    /// The lines of the description for the generated module documentation.
     pub comment: Vec<String>,
-    /// Versions we read and write.
+    /// The versions that the generated types support.
     pub versions: Versions,
-    /// First version with compact lengths and tagged fields.
+    /// The first version with compact lengths and tagged fields, or `None` if there is none.
     pub flexible_from: Option<i16>,
-    /// Request, response and their parts, in order of appearance.
+    /// The request, the response and their nested structs, in order of appearance.
     pub structs: Vec<Struct>,
 }
 
 impl Api {
-    /// Name of the Rust module and of the table.
+    /// Returns the API name in snake case, which names both the generated module and the schema file.
     #[must_use]
     pub fn module(&self) -> String {
         let mut module = String::new();
@@ -169,34 +175,34 @@ impl Api {
         module
     }
 
-    /// Whether `version` has compact lengths and tagged fields.
+    /// Returns `true` if `version` uses compact lengths and tagged fields.
     #[must_use]
     pub fn is_flexible(&self, version: i16) -> bool {
         self.flexible_from.is_some_and(|from| version >= from)
     }
 
-    /// The request.
+    /// Returns the top-level request struct.
     #[must_use]
     pub fn request(&self) -> &Struct {
         self.part(&format!("{}Request", self.name))
     }
 
-    /// The response.
+    /// Returns the top-level response struct.
     #[must_use]
     pub fn response(&self) -> &Struct {
         self.part(&format!("{}Response", self.name))
     }
 
-    /// The struct called `name`.
+    /// Returns the struct named `name`.
     ///
     /// # Panics
-    /// If there is none: the parser has checked every name.
+    /// If there is no such struct. The parser has verified all names that the schema refers to.
     #[must_use]
     pub fn part(&self, name: &str) -> &Struct {
-        self.structs.iter().find(|part| part.name == name).expect("the parser has checked every name")
+        self.structs.iter().find(|part| part.name == name).expect("the parser verified all struct names")
     }
 
-    /// Fewest bytes of a value of `kind` in `version`.
+    /// Returns the minimum encoded size in bytes of a value of type `kind` in `version`.
     #[must_use]
     pub fn size_min(&self, kind: &Type, version: i16) -> usize {
         match kind {
@@ -208,7 +214,7 @@ impl Api {
         }
     }
 
-    /// Fewest bytes of a struct in `version`.
+    /// Returns the minimum encoded size in bytes of a struct in `version`.
     #[must_use]
     pub fn struct_size_min(&self, part: &Struct, version: i16) -> usize {
         let mut size = usize::from(self.is_flexible(version));

@@ -1,10 +1,10 @@
-//! The message files in the repository are what the tables say.
+//! Checks that the generated message files in the repository are up to date with the schema.
 
 use std::collections::BTreeSet;
 use std::fs;
 
 #[test]
-fn checked_in_messages_equal_the_generators_output() {
+fn checked_in_messages_match_generator_output() {
     let files = sakia_codegen::generate().unwrap();
     let mut expected = BTreeSet::new();
     for file in &files {
@@ -14,6 +14,6 @@ fn checked_in_messages_equal_the_generators_output() {
     }
     for entry in fs::read_dir(sakia_codegen::protocol_folder().join("src/messages")).unwrap() {
         let name = entry.unwrap().file_name();
-        assert!(expected.contains(&name), "{} has no table", name.display());
+        assert!(expected.contains(&name), "{} has no schema file", name.display());
     }
 }

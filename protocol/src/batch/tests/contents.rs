@@ -1,10 +1,10 @@
-//! Records in and out of batches.
+//! Tests for building batches and decoding their records.
 
 use super::*;
 use crate::ids::{LeaderEpoch, Offset};
 
 type OwnedHeader = (Vec<u8>, Option<Vec<u8>>);
-/// Offset, time, key, value, headers.
+/// The offset, timestamp, key, value and headers of a record.
 type OwnedRecord = (i64, i64, Option<Vec<u8>>, Option<Vec<u8>>, Vec<OwnedHeader>);
 
 fn owned(batch: &Bytes) -> Vec<OwnedRecord> {
@@ -19,12 +19,12 @@ fn owned(batch: &Bytes) -> Vec<OwnedRecord> {
             headers.map(|header| (header.key.to_vec(), header.value.map(<[u8]>::to_vec))).collect(),
         ));
     })
-    .expect("own batches can be read");
+    .expect("batches from the builder are readable");
     out
 }
 
 #[test]
-fn records_come_back_as_they_went_in() {
+fn records_round_trip() {
     for codec in Compression::ALL {
         let first = three_records(BatchBuilder::new(codec));
         let place = |base| first.place(Offset::new(base), LeaderEpoch::ZERO, StampedTime::FromRecords).to_bytes();
@@ -35,7 +35,7 @@ fn records_come_back_as_they_went_in() {
             let three = &records[3 * index..3 * index + 3];
             assert_eq!(three[0], (base, NOW, Some(b"key-0".to_vec()), Some(b"value-0".to_vec()), vec![]));
             assert_eq!(three[1], (base + 1, NOW + 5, None, Some(vec![]), vec![]));
-            // Headers keep their order and their repeated keys; null and empty differ.
+            // Header order and duplicate keys are preserved, and null is distinct from empty.
             let headers = vec![(b"h".to_vec(), Some(b"1".to_vec())), (b"h".to_vec(), None)];
             assert_eq!(three[2], (base + 2, NOW + 9, Some(vec![]), None, headers));
         }
@@ -43,13 +43,13 @@ fn records_come_back_as_they_went_in() {
 }
 
 #[test]
-fn control_batches_are_left_out() {
+fn for_each_record_skips_control_batches() {
     let marker = three_records(BatchBuilder::new(Compression::None).producer(PRODUCER).transactional().control());
     assert_eq!(owned(marker.bytes()), []);
 }
 
 #[test]
-fn extreme_times_and_long_values_come_back() {
+fn extreme_timestamps_and_large_values_round_trip() {
     let long = vec![7; 100_000];
     let times = [i64::MAX, 0, -1, i64::MIN + 1];
     for &time in &times {
@@ -61,7 +61,7 @@ fn extreme_times_and_long_values_come_back() {
 }
 
 #[test]
-fn a_batch_emptied_by_compaction_has_no_records_and_keeps_its_offsets() {
+fn batch_emptied_by_compaction_keeps_its_offsets() {
     for codec in Compression::ALL {
         let mut bytes = plain()[..HEADER_LEN].to_vec();
         set(&mut bytes, at::LENGTH, 49i32.to_be_bytes());
@@ -76,16 +76,16 @@ fn a_batch_emptied_by_compaction_has_no_records_and_keeps_its_offsets() {
 }
 
 #[test]
-fn damaged_records_end_the_iteration_with_an_error() {
+fn corrupt_record_ends_iteration_with_error() {
     let batch = plain();
     for position in HEADER_LEN..batch.len() {
         for flip in [0x01, 0x7f, 0x80] {
             let mut bytes = batch.to_vec();
             bytes[position] ^= flip;
-            let records = BatchRecords::open(&bytes, 1 << 20).expect("the header is whole");
+            let records = BatchRecords::open(&bytes, 1 << 20).expect("the header is intact");
             let results: Vec<bool> = records.iter().map(|record| record.is_ok()).collect();
             assert!(results.len() <= 3);
-            assert!(results.iter().rev().skip(1).all(|&ok| ok), "nothing follows an error");
+            assert!(results.iter().rev().skip(1).all(|&ok| ok), "an error must be the last item");
         }
     }
     for len in HEADER_LEN..batch.len() {
@@ -94,7 +94,7 @@ fn damaged_records_end_the_iteration_with_an_error() {
 }
 
 #[test]
-fn a_stored_bomb_is_refused_by_the_reader_too() {
+fn reader_rejects_stored_decompression_bomb() {
     let mut builder = BatchBuilder::new(Compression::Zstd);
     builder.push(NewRecord { value: Some(&vec![0; 4 << 20]), ..NewRecord::default() });
     let batch = builder.build();

@@ -1,4 +1,4 @@
-//! Batches of a real client, from `testdata/librdkafka`.
+//! Tests against batches captured from librdkafka, in `testdata/librdkafka`.
 
 use super::*;
 use crate::ids::{LeaderEpoch, Offset};
@@ -26,12 +26,12 @@ fn same_records(mut builder: BatchBuilder) -> CheckedBatch {
 }
 
 #[test]
-fn a_real_clients_batches_of_every_codec_pass_and_hold_its_records() {
+fn librdkafka_batches_validate_and_decode_for_every_codec() {
     let own = same_records(BatchBuilder::new(Compression::None));
     let own = BatchRecords::open(own.bytes(), 1 << 20).unwrap();
     let own: Vec<_> = own.iter().map(Result::unwrap).collect();
     for (codec, bytes) in BATCHES {
-        let checked = check(&Bytes::from_static(bytes), &LIMITS).expect("a right batch");
+        let checked = check(&Bytes::from_static(bytes), &LIMITS).expect("valid batch");
         assert_eq!(checked.header().compression(), codec);
         assert_eq!(checked.max_timestamp_ms(), NOW + 9);
         let records = BatchRecords::open(bytes, 1 << 20).unwrap();
@@ -40,7 +40,7 @@ fn a_real_clients_batches_of_every_codec_pass_and_hold_its_records() {
 }
 
 #[test]
-fn the_builder_writes_the_same_bytes_as_a_real_client() {
+fn builder_output_matches_librdkafka() {
     let (_, golden) = BATCHES[0];
     let producer = BatchHeader::parse(golden).unwrap().producer.expect("an idempotent producer");
     assert_eq!((producer.epoch, producer.base_sequence), (ProducerEpoch::ZERO, Some(0)));
@@ -50,7 +50,7 @@ fn the_builder_writes_the_same_bytes_as_a_real_client() {
 }
 
 #[test]
-fn headers_are_written_as_they_were_read() {
+fn header_round_trips() {
     for (codec, bytes) in BATCHES {
         assert_eq!(BatchHeader::parse(bytes).unwrap().encode(), bytes[..HEADER_LEN], "{codec:?}");
     }

@@ -1,5 +1,7 @@
-//! Tests of record batches: `produce_table` what a client may send, `stored` placing and scanning, `contents` records in
-//! and out, `golden` a real client's bytes.
+//! Record batch tests and their shared helpers.
+//!
+//! `produce_validation` covers the validation of client batches, `stored` offset assignment and scanning, `contents`
+//! record encoding and decoding, and `golden` batches captured from a real client.
 
 mod contents;
 mod golden;
@@ -12,7 +14,7 @@ use super::header::at;
 use super::*;
 use crate::ids::{ProducerEpoch, ProducerId};
 
-/// A time all test records are near to, in ms.
+/// The base timestamp of the test records in milliseconds.
 const NOW: i64 = 1_700_000_000_000;
 
 const LIMITS: CheckLimits = CheckLimits {
@@ -22,7 +24,7 @@ const LIMITS: CheckLimits = CheckLimits {
     null_keys: NullKeys::Allowed,
 };
 
-/// What a client's field is judged as in a version of Produce that may carry every codec.
+/// Validates a `records` field using a Produce version that allows every codec.
 fn check(field: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchError> {
     RawBatch::new(field).framed(9).and_then(|batch| batch.check(limits))
 }
@@ -30,7 +32,8 @@ fn check(field: &Bytes, limits: &CheckLimits) -> Result<CheckedBatch, BatchError
 const PRODUCER: BatchProducer =
     BatchProducer { id: ProducerId::new(77), epoch: ProducerEpoch::new(3), base_sequence: Some(40) };
 
-/// Three records at NOW, NOW + 5, NOW + 9; the second has no key, the third two headers of one key.
+/// Builds three records at `NOW`, `NOW + 5` and `NOW + 9`. The second has a null key, and the third has two headers
+/// with the same key.
 fn three_records(mut builder: BatchBuilder) -> CheckedBatch {
     let headers = [Header { key: b"h", value: Some(b"1") }, Header { key: b"h", value: None }];
     builder
@@ -44,7 +47,7 @@ fn plain() -> Bytes {
     three_records(BatchBuilder::new(Compression::None)).bytes().clone()
 }
 
-/// The batch with some of its bytes changed and its CRC made right again.
+/// Returns a copy of `batch` with `edit` applied and the CRC recomputed.
 fn edited(batch: &Bytes, edit: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let mut bytes = batch.to_vec();
     edit(&mut bytes);
@@ -57,7 +60,7 @@ fn set<const N: usize>(bytes: &mut [u8], position: usize, value: [u8; N]) {
     bytes[position..position + N].copy_from_slice(&value);
 }
 
-/// A batch of this codec around a body made by hand.
+/// Builds a batch from hand-encoded records, compressed with `codec`.
 fn around(codec: Compression, record_count: i32, body: &[u8]) -> Bytes {
     let mut bytes = plain()[..HEADER_LEN].to_vec();
     bytes.extend_from_slice(&compress(codec, body));

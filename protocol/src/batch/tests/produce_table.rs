@@ -1,4 +1,4 @@
-//! Every row of what Kafka answers to a client's batch, one change at a time, plain and compressed.
+//! Checks the error code for each kind of invalid client batch, one defect at a time, with and without compression.
 
 use super::*;
 use crate::api::error::ErrorCode;
@@ -8,10 +8,10 @@ fn refused(bytes: &Bytes) -> BatchError {
 }
 
 fn refused_within(bytes: &Bytes, limits: &CheckLimits) -> BatchError {
-    check(bytes, limits).expect_err("the batch has one fault")
+    check(bytes, limits).expect_err("batch must be rejected")
 }
 
-/// One record as it stands in a body: attributes, timestamp delta 0, then as given.
+/// Encodes a record with zero attributes, timestamp delta 0 and the given offset delta, followed by `rest`.
 fn record(offset_delta: u8, rest: &[u8]) -> Vec<u8> {
     let mut body = vec![0, 0, offset_delta << 1];
     body.extend_from_slice(rest);
@@ -19,7 +19,7 @@ fn record(offset_delta: u8, rest: &[u8]) -> Vec<u8> {
     body
 }
 
-/// Null key, value "a", no headers.
+/// The encoding of a null key, the value "a" and no headers.
 const NULL_A: &[u8] = &[0x01, 0x02, b'a', 0x00];
 
 fn records(count: u8) -> Vec<u8> {
@@ -27,10 +27,10 @@ fn records(count: u8) -> Vec<u8> {
 }
 
 #[test]
-fn right_batches_of_every_codec_pass() {
+fn valid_batch_is_accepted_for_every_codec() {
     for codec in Compression::ALL {
         let sent = three_records(BatchBuilder::new(codec).producer(PRODUCER).transactional());
-        let checked = check(sent.bytes(), &LIMITS).expect("right");
+        let checked = check(sent.bytes(), &LIMITS).expect("valid batch");
         assert_eq!(checked.bytes(), sent.bytes());
         assert_eq!(checked.header(), sent.header());
         assert_eq!(checked.header().compression(), codec);
@@ -41,12 +41,12 @@ fn right_batches_of_every_codec_pass() {
 }
 
 #[test]
-fn no_batch_or_a_cut_one_is_invalid() {
+fn missing_or_truncated_batch_is_invalid() {
     assert_eq!(refused(&Bytes::new()).code, ErrorCode::InvalidRecord);
     let batch = plain();
     for len in 0..batch.len() {
         let error = refused(&batch.slice(..len));
-        assert_eq!(error.code, ErrorCode::InvalidRecord, "cut to {len}: {error}");
+        assert_eq!(error.code, ErrorCode::InvalidRecord, "truncated to {len}: {error}");
     }
 }
 
@@ -56,12 +56,12 @@ fn more_than_one_batch_is_invalid() {
     assert_eq!(refused(&Bytes::from(two)).code, ErrorCode::InvalidRecord);
     let behind = |rest: &[u8]| refused(&Bytes::from([&plain()[..], rest].concat())).code;
     assert_eq!(behind(&[0]), ErrorCode::InvalidRecord);
-    assert_eq!(behind(&plain()[..plain().len() - 1]), ErrorCode::InvalidRecord, "a cut batch");
-    // What begins like a batch is judged as one first.
+    assert_eq!(behind(&plain()[..plain().len() - 1]), ErrorCode::InvalidRecord, "truncated second batch");
+    // Trailing bytes that look like the start of a batch are first validated as a batch.
     assert_eq!(behind(&[0; 12]), ErrorCode::CorruptMessage);
     let unknown = edited(&plain(), |b| b[at::MAGIC] = 3);
     assert_eq!(behind(&unknown), ErrorCode::CorruptMessage);
-    // A batch cut by its own length has a wrong CRC, whatever follows.
+    // A length field that is too small causes a CRC mismatch, which takes precedence over the trailing bytes.
     let short = i32::try_from(plain().len() - LENGTH_END - 1).unwrap().to_be_bytes();
     let mut bytes = plain().to_vec();
     set(&mut bytes, at::LENGTH, short);
@@ -69,7 +69,7 @@ fn more_than_one_batch_is_invalid() {
 }
 
 #[test]
-fn old_formats_are_invalid_and_unknown_ones_corrupt() {
+fn old_magic_is_invalid_and_unknown_magic_is_corrupt() {
     for (magic, code) in [
         (0, ErrorCode::InvalidRecord),
         (1, ErrorCode::InvalidRecord),
@@ -81,19 +81,19 @@ fn old_formats_are_invalid_and_unknown_ones_corrupt() {
 }
 
 #[test]
-fn a_length_below_the_header_is_corrupt() {
+fn length_below_header_size_is_corrupt() {
     for length in [i32::MIN, -1, 0, 13] {
         let bytes = edited(&plain(), |b| set(b, at::LENGTH, length.to_be_bytes()));
         assert_eq!(refused(&bytes).code, ErrorCode::CorruptMessage, "length {length}");
     }
-    // A whole "batch" that is too short to have a header.
+    // The length field matches the input, but the input is shorter than a header.
     let mut short = plain()[..60].to_vec();
     set(&mut short, at::LENGTH, 48i32.to_be_bytes());
     assert_eq!(refused(&Bytes::from(short)).code, ErrorCode::CorruptMessage);
 }
 
 #[test]
-fn zstd_needs_produce_seven_and_unknown_codecs_are_unsupported() {
+fn zstd_requires_produce_v7_and_unknown_codecs_are_unsupported() {
     let zstd = three_records(BatchBuilder::new(Compression::Zstd));
     let old = RawBatch::new(zstd.bytes()).framed(6).expect_err("too old");
     assert_eq!(old.code, ErrorCode::UnsupportedCompressionType);
@@ -105,7 +105,7 @@ fn zstd_needs_produce_seven_and_unknown_codecs_are_unsupported() {
 }
 
 #[test]
-fn a_base_offset_is_invalid() {
+fn nonzero_base_offset_is_invalid() {
     for base in [1, -1, i64::MAX] {
         let bytes = edited(&plain(), |b| set(b, at::BASE_OFFSET, i64::to_be_bytes(base)));
         assert_eq!(refused(&bytes).code, ErrorCode::InvalidRecord, "base {base}");
@@ -113,7 +113,7 @@ fn a_base_offset_is_invalid() {
 }
 
 #[test]
-fn more_than_max_message_bytes_is_too_large() {
+fn batch_above_max_message_bytes_is_too_large() {
     let batch = plain();
     let exact = CheckLimits { batch_bytes_max: batch.len(), ..LIMITS };
     assert!(check(&batch, &exact).is_ok());
@@ -122,7 +122,7 @@ fn more_than_max_message_bytes_is_too_large() {
 }
 
 #[test]
-fn every_flipped_byte_is_refused_or_outside_the_crc() {
+fn bit_flip_is_rejected_except_in_leader_epoch() {
     for codec in Compression::ALL {
         let batch = three_records(BatchBuilder::new(codec)).bytes().clone();
         for position in 0..batch.len() {
@@ -130,9 +130,9 @@ fn every_flipped_byte_is_refused_or_outside_the_crc() {
             bytes[position] ^= 0x10;
             let result = check(&Bytes::from(bytes), &LIMITS);
             if (at::LEADER_EPOCH..at::MAGIC).contains(&position) {
-                assert!(result.is_ok(), "the leader sets its own epoch");
+                assert!(result.is_ok(), "the leader overwrites the leader epoch");
             } else if position >= at::CRC {
-                assert_eq!(result.expect_err("damaged").code, ErrorCode::CorruptMessage, "byte {position}");
+                assert_eq!(result.expect_err("corrupt batch").code, ErrorCode::CorruptMessage, "byte {position}");
             } else {
                 assert!(result.is_err(), "byte {position}");
             }
@@ -141,7 +141,7 @@ fn every_flipped_byte_is_refused_or_outside_the_crc() {
 }
 
 #[test]
-fn a_count_that_contradicts_the_offsets_is_invalid() {
+fn record_count_inconsistent_with_offsets_is_invalid() {
     for (last_delta, count) in [(2, 0), (2, -1), (-1, 0), (2, 2), (2, 4), (3, 3), (-1, 3), (i32::MAX, i32::MAX)] {
         let bytes = edited(&plain(), |b| {
             set(b, at::LAST_OFFSET_DELTA, i32::to_be_bytes(last_delta));
@@ -152,13 +152,13 @@ fn a_count_that_contradicts_the_offsets_is_invalid() {
 }
 
 #[test]
-fn a_control_batch_of_a_client_is_invalid() {
+fn control_batch_from_client_is_invalid() {
     let marker = three_records(BatchBuilder::new(Compression::None).producer(PRODUCER).transactional().control());
     assert_eq!(refused(marker.bytes()).code, ErrorCode::InvalidRecord);
 }
 
 #[test]
-fn a_producer_without_sequence_or_epoch_is_invalid() {
+fn producer_id_without_sequence_or_epoch_is_invalid() {
     let batch = three_records(BatchBuilder::new(Compression::None).producer(PRODUCER)).bytes().clone();
     let sequence = edited(&batch, |b| set(b, at::BASE_SEQUENCE, (-1i32).to_be_bytes()));
     assert_eq!(refused(&sequence).code, ErrorCode::InvalidRecord);
@@ -167,7 +167,7 @@ fn a_producer_without_sequence_or_epoch_is_invalid() {
 }
 
 #[test]
-fn a_null_key_in_a_compacted_topic_names_its_record() {
+fn null_key_in_compacted_topic_is_reported_per_record() {
     let compacted = CheckLimits { null_keys: NullKeys::Refused, ..LIMITS };
     for codec in Compression::ALL {
         let batch = three_records(BatchBuilder::new(codec));
@@ -178,7 +178,7 @@ fn a_null_key_in_a_compacted_topic_names_its_record() {
 }
 
 #[test]
-fn a_time_out_of_bounds_names_its_records() {
+fn out_of_range_timestamp_is_reported_per_record() {
     for codec in Compression::ALL {
         let batch = three_records(BatchBuilder::new(codec));
         let early = CheckLimits { timestamps: TimestampRule::within(NOW + 9, 5, 0), ..LIMITS };
@@ -188,7 +188,7 @@ fn a_time_out_of_bounds_names_its_records() {
         let late = CheckLimits { timestamps: TimestampRule::within(NOW, i64::MAX, 4), ..LIMITS };
         let error = refused_within(batch.bytes(), &late);
         assert_eq!(error.records.iter().map(|fault| fault.batch_index).collect::<Vec<_>>(), [1, 2]);
-        // Both bounds are inclusive, and a LogAppendTime topic takes any time.
+        // Both bounds are inclusive, and a `LogAppendTime` topic accepts any timestamp.
         let exact = CheckLimits { timestamps: TimestampRule::within(NOW + 5, 5, 4), ..LIMITS };
         assert!(check(batch.bytes(), &exact).is_ok());
         let replaced = CheckLimits { timestamps: TimestampRule::Replaced, ..LIMITS };
@@ -197,10 +197,10 @@ fn a_time_out_of_bounds_names_its_records() {
 }
 
 #[test]
-fn records_without_time_pass_and_overflowing_time_does_not() {
+fn missing_timestamp_is_accepted_and_overflow_is_rejected() {
     let mut builder = BatchBuilder::new(Compression::None);
     builder.push(NewRecord { timestamp_ms: NO_TIMESTAMP_MS, value: Some(b"v"), ..NewRecord::default() });
-    let checked = check(builder.build().bytes(), &LIMITS).expect("right");
+    let checked = check(builder.build().bytes(), &LIMITS).expect("valid batch");
     assert_eq!(checked.max_timestamp_ms(), NO_TIMESTAMP_MS);
 
     let bytes = edited(&plain(), |b| set(b, at::BASE_TIMESTAMP, i64::MAX.to_be_bytes()));
@@ -211,7 +211,7 @@ fn records_without_time_pass_and_overflowing_time_does_not() {
 }
 
 #[test]
-fn a_client_may_not_claim_log_append_time() {
+fn log_append_time_from_client_is_rejected() {
     let bytes = edited(&plain(), |b| b[at::ATTRIBUTES + 1] |= 0b1000);
     for timestamps in [LIMITS.timestamps, TimestampRule::Replaced] {
         let error = refused_within(&bytes, &CheckLimits { timestamps, ..LIMITS });
@@ -221,7 +221,7 @@ fn a_client_may_not_claim_log_append_time() {
 }
 
 #[test]
-fn faults_named_in_one_answer_are_bounded() {
+fn reported_record_errors_are_limited() {
     let mut builder = BatchBuilder::new(Compression::None);
     for _ in 0..RECORD_FAULTS_MAX + 50 {
         builder.push(NewRecord { timestamp_ms: NOW, ..NewRecord::default() });
@@ -233,7 +233,7 @@ fn faults_named_in_one_answer_are_bounded() {
 }
 
 #[test]
-fn fewer_or_more_records_than_stated_are_invalid() {
+fn record_count_mismatch_is_invalid() {
     for codec in Compression::ALL {
         assert!(check(&around(codec, 3, &records(3)), &LIMITS).is_ok(), "{codec:?}");
         for count in [0, 1, 2, 4, 5] {
@@ -244,7 +244,7 @@ fn fewer_or_more_records_than_stated_are_invalid() {
 }
 
 #[test]
-fn offset_deltas_must_count_up_from_zero() {
+fn offset_deltas_must_be_consecutive_from_zero() {
     for codec in Compression::ALL {
         for deltas in [[1, 1], [0, 0], [0, 2], [1, 0]] {
             let body = deltas.map(|delta| record(delta, NULL_A)).concat();
@@ -254,7 +254,7 @@ fn offset_deltas_must_count_up_from_zero() {
 }
 
 #[test]
-fn records_that_break_the_format_are_invalid() {
+fn malformed_records_are_invalid() {
     let bodies: [(&str, Vec<u8>); 13] = [
         ("negative record length", vec![0x01]),
         ("record length beyond the batch", vec![0x7e, 0, 0, 0, 1, 1, 0]),
@@ -279,7 +279,7 @@ fn records_that_break_the_format_are_invalid() {
 }
 
 #[test]
-fn records_of_random_bytes_never_panic() {
+fn random_record_bytes_do_not_panic() {
     let mut state = 1u64;
     for length in (0..400).cycle().take(20_000) {
         let body: Vec<u8> = (0..length % 40)
@@ -291,14 +291,14 @@ fn records_of_random_bytes_never_panic() {
         let batch = around(Compression::None, 1 + length % 3, &body);
         if let Ok(checked) = check(&batch, &LIMITS) {
             let opened = BatchRecords::open(checked.bytes(), 1 << 20).expect("checked");
-            assert!(opened.iter().all(|record| record.is_ok()), "checked records can be read");
+            assert!(opened.iter().all(|record| record.is_ok()), "validated records must be readable");
         }
     }
 }
 
 #[test]
-fn a_bomb_is_too_large_and_a_stated_size_is_not_believed() {
-    // 16 MiB of one value of zeros: far more than 100 times its compressed bytes and a MiB.
+fn decompression_bomb_and_oversized_declared_length_are_too_large() {
+    // A 16 MiB value of zeros far exceeds the limit of 100 times the compressed size plus 1 MiB.
     let mut builder = BatchBuilder::new(Compression::None);
     builder.push(NewRecord { timestamp_ms: NOW, value: Some(&vec![0; 16 << 20]), ..NewRecord::default() });
     let body = builder.build().bytes().slice(HEADER_LEN..);
@@ -310,7 +310,7 @@ fn a_bomb_is_too_large_and_a_stated_size_is_not_believed() {
     let snappy = around(Compression::Snappy, 1, &body);
     let ceiling = CheckLimits { decompressed_bytes_max: 1 << 20, ..LIMITS };
     assert_eq!(refused_within(&snappy, &ceiling).code, ErrorCode::MessageTooLarge);
-    // A raw snappy body that states 4 GiB.
+    // This raw Snappy block declares an uncompressed size of 4 GiB.
     let mut stated = around(Compression::Snappy, 1, b"").to_vec();
     stated.truncate(HEADER_LEN);
     stated.extend_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f, 0x00, 0x41]);
@@ -320,10 +320,10 @@ fn a_bomb_is_too_large_and_a_stated_size_is_not_believed() {
 }
 
 #[test]
-fn damaged_streams_are_invalid() {
+fn corrupt_compressed_stream_is_invalid() {
     for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
         let batch = around(codec, 3, &records(3));
-        // A body of another codec, and one without a byte.
+        // Test a body that does not match the declared codec, then every truncation of a valid body.
         let mut other = plain()[..HEADER_LEN].to_vec();
         other.extend_from_slice(&records(3));
         let length = i32::try_from(other.len() - LENGTH_END).unwrap();
@@ -335,7 +335,7 @@ fn damaged_streams_are_invalid() {
                 let length = i32::try_from(b.len() - LENGTH_END).unwrap();
                 set(b, at::LENGTH, length.to_be_bytes());
             });
-            assert_eq!(refused(&cut).code, ErrorCode::InvalidRecord, "{codec:?} cut to {len}");
+            assert_eq!(refused(&cut).code, ErrorCode::InvalidRecord, "{codec:?} truncated to {len}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Placing checked batches, and finding them again in stored bytes.
+//! Tests for assigning offsets to validated batches and for scanning stored batches.
 
 use super::*;
 use crate::ids::{LeaderEpoch, Offset};
@@ -14,7 +14,7 @@ fn log_of_three() -> Vec<u8> {
 }
 
 #[test]
-fn placing_sets_offset_and_epoch_and_leaves_the_crc() {
+fn place_sets_offset_and_epoch_without_changing_crc() {
     let checked = three_records(BatchBuilder::new(Compression::None));
     let placed = checked.place(Offset::new(1234), EPOCH, StampedTime::FromRecords);
     assert_eq!(placed.header().crc, checked.header().crc);
@@ -28,32 +28,32 @@ fn placing_sets_offset_and_epoch_and_leaves_the_crc() {
 }
 
 #[test]
-fn a_missing_max_timestamp_is_filled_in_with_a_right_crc() {
+fn place_corrects_max_timestamp_and_updates_crc() {
     for codec in Compression::ALL {
         for stated in [NO_TIMESTAMP_MS, NOW, i64::MAX] {
             let sent = three_records(BatchBuilder::new(codec)).bytes().clone();
             let sent = edited(&sent, |b| set(b, at::MAX_TIMESTAMP, stated.to_be_bytes()));
-            let checked = check(&sent, &LIMITS).expect("a client may leave it out");
+            let checked = check(&sent, &LIMITS).expect("an inaccurate max timestamp is accepted");
             assert_eq!(checked.max_timestamp_ms(), NOW + 9);
             let bytes = checked.place(Offset::new(5), EPOCH, StampedTime::FromRecords).to_bytes();
             assert_eq!(BatchHeader::parse(&bytes).unwrap().max_timestamp_ms, NOW + 9);
-            assert_eq!(scan(&bytes).finish(), ScanEnd::Complete, "the crc is right");
+            assert_eq!(scan(&bytes).finish(), ScanEnd::Complete, "CRC must be valid");
         }
     }
 }
 
 #[test]
-fn log_append_time_is_stamped_with_a_right_crc() {
+fn place_sets_log_append_time_and_updates_crc() {
     let checked = three_records(BatchBuilder::new(Compression::Gzip));
     let bytes = checked.place(Offset::ZERO, EPOCH, StampedTime::AppendedAt(NOW + 1000)).to_bytes();
-    assert_eq!(scan(&bytes).finish(), ScanEnd::Complete, "the crc is right");
+    assert_eq!(scan(&bytes).finish(), ScanEnd::Complete, "CRC must be valid");
     let records = BatchRecords::open(&bytes, 1 << 20).unwrap();
     assert_eq!(records.header().attributes.timestamp_type(), TimestampType::LogAppendTime);
     assert!(records.iter().all(|record| record.unwrap().timestamp_ms == NOW + 1000));
 }
 
 #[test]
-fn a_scan_gives_whole_batches_and_their_sum() {
+fn scan_yields_complete_batches_and_slice_crc_matches() {
     let log = log_of_three();
     let mut walk = scan(&log);
     let bases: Vec<i64> = walk.by_ref().map(|batch| batch.header.base_offset.get()).collect();
@@ -69,31 +69,31 @@ fn a_scan_gives_whole_batches_and_their_sum() {
 }
 
 #[test]
-fn every_cut_ends_the_scan_at_the_last_whole_batch() {
+fn scan_of_truncated_input_stops_after_last_complete_batch() {
     let log = log_of_three();
     let ends: Vec<usize> = scan(&log).map(|batch| batch.position + batch.bytes.len()).collect();
     for len in 0..log.len() {
         let whole = ends.iter().copied().filter(|&end| end <= len).max().unwrap_or(0);
         let mut walk = scan(&log[..len]);
         let end = walk.finish();
-        assert_eq!(walk.position(), whole, "cut to {len}");
+        assert_eq!(walk.position(), whole, "truncated to {len}");
         if whole == len {
             assert_eq!(end, ScanEnd::Complete);
         } else {
             match end {
-                ScanEnd::Torn { have, need } => assert!(have == len - whole && need > have, "cut to {len}"),
-                // The first bytes of a base offset are zeros.
+                ScanEnd::Torn { have, need } => assert!(have == len - whole && need > have, "truncated to {len}"),
+                // The leading bytes of a small base offset are zero, so they look like unwritten space.
                 ScanEnd::Zeros => assert!(log[whole..len].iter().all(|&byte| byte == 0)),
-                other => panic!("cut to {len}: {other}"),
+                other => panic!("truncated to {len}: {other}"),
             }
-            let last = check_replicated(&log[..len]).last().expect("an error at least");
-            assert!(last.is_err(), "a follower takes whole batches only");
+            let last = check_replicated(&log[..len]).last().expect("iterator must yield an error");
+            assert!(last.is_err(), "followers must reject a partial batch");
         }
     }
 }
 
 #[test]
-fn every_flipped_byte_under_the_crc_ends_the_scan_before_its_batch() {
+fn scan_stops_before_corrupt_batch() {
     let log = log_of_three();
     let middle = stored(100, Compression::None).len();
     let third = middle + stored(103, Compression::Lz4).len();
@@ -108,13 +108,13 @@ fn every_flipped_byte_under_the_crc_ends_the_scan_before_its_batch() {
     for position in middle..middle + at::CRC {
         let mut damaged = log.clone();
         damaged[position] ^= 0x80;
-        // Offset and epoch lie outside a batch's own sum; the sum of the slice covers them.
+        // The batch CRC does not cover the offset and leader epoch, but the slice CRC does.
         assert!(scan(&damaged).finish() != ScanEnd::Complete || slice_crc(&damaged) != slice_crc(&log));
     }
 }
 
 #[test]
-fn zeros_after_the_last_batch_are_unwritten_space() {
+fn trailing_zeros_are_reported_as_unwritten_space() {
     let mut log = log_of_three();
     let len = log.len();
     for zeros in [1, 12, 61, 4096] {
@@ -126,7 +126,7 @@ fn zeros_after_the_last_batch_are_unwritten_space() {
 }
 
 #[test]
-fn offsets_that_go_back_end_the_scan_and_gaps_do_not() {
+fn scan_rejects_decreasing_offsets_and_allows_gaps() {
     let back = [stored(100, Compression::None), stored(102, Compression::None)].concat();
     let expected = ScanEnd::Offsets { base: Offset::new(102), expected: Offset::new(103) };
     assert_eq!(scan(&back).finish(), expected);
@@ -135,7 +135,7 @@ fn offsets_that_go_back_end_the_scan_and_gaps_do_not() {
 }
 
 #[test]
-fn headers_of_hostile_bytes_are_errors() {
+fn invalid_header_fields_are_rejected() {
     let good = stored(100, Compression::None);
     let header = |position: usize, value: &[u8]| {
         let mut bytes = good.to_vec();
