@@ -1,14 +1,13 @@
-//! What a controller proposes to its log: an intention, checked when it is applied.
+//! Commands that the active controller proposes to the metadata log.
 //!
-//! Path: from a request (or an expired session) through the log to `apply`. Everything that needs a clock, chance or a
-//! choice of brokers was decided by the proposer and stands in the command, so that applying it is a pure function of
-//! image, index and command.
+//! A command is validated when it is applied, in `apply`. The proposer resolves everything that needs a clock,
+//! randomness or a choice of brokers, so applying a command is a pure function of the image, the log index and the
+//! command.
 //!
 //! ```text
 //! magic u8 = 1 · command id u16 · version u16 · proposer's controller epoch i32 · its wall clock i64 (ms)
 //! body · crc32c u32 over all before it
 //! ```
-//! Pure.
 
 use std::collections::BTreeMap;
 
@@ -22,375 +21,389 @@ use crate::wire::{Cursor, Wire, WireError, malformed, wire_choice, wire_kinds, w
 
 const MAGIC: u8 = 1;
 
-/// A command with its envelope: one entry of the controller log.
+/// A command with its envelope, which together form one entry of the metadata log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// Epoch of the controller that proposed it; another epoch at apply refuses it.
+    /// The proposer's controller epoch. The command is rejected if the epoch has changed when it is applied.
     pub controller_epoch: ControllerEpoch,
-    /// When it was proposed, milliseconds since 1970; for people only, nothing is decided by it.
+    /// The time of the proposal in milliseconds since the Unix epoch. It is used only for diagnostics and metrics.
     pub wall_clock_ms: i64,
-    /// What is wanted.
+    /// The proposed command.
     pub command: Command,
 }
 
-/// What is wanted.
+/// A requested change to the cluster metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// The first command of a new raft leader.
+    /// Makes a new Raft leader the active controller.
     ActivateController(ActivateController),
-    /// This log is an older copy: what is decided from here on is another history.
+    /// Starts a new incarnation because the metadata log was restored from an older copy.
     BeginIncarnation(BeginIncarnation),
-    /// A broker process starts.
+    /// Registers a broker process.
     RegisterBroker(RegisterBroker),
-    /// Its session ended, or it has stopped.
+    /// Fences a broker that has stopped or whose session has expired.
     FenceBroker(FenceBroker),
-    /// It has caught up with the log.
+    /// Unfences a broker that has caught up with the metadata log.
     UnfenceBroker(UnfenceBroker),
-    /// It wants to stop: its leaderships move away.
+    /// Moves leaderships away from a broker that is shutting down.
     ControlledShutdown(ControlledShutdown),
-    /// It will not come back.
+    /// Unregisters a broker permanently.
     RemoveBroker(RemoveBroker),
-    /// A new topic.
+    /// Creates a topic.
     CreateTopic(CreateTopic),
-    /// A topic goes.
+    /// Deletes a topic.
     DeleteTopic(DeleteTopic),
-    /// More partitions of a topic.
+    /// Adds partitions to a topic.
     CreatePartitions(CreatePartitions),
-    /// Leaders change their ISRs.
+    /// Changes ISRs at the request of their leader.
     AlterPartition(AlterPartition),
-    /// Elections asked for by an administrator.
+    /// Runs leader elections at the request of an administrator.
     ElectLeaders(ElectLeaders),
-    /// A leader gives partitions to others.
+    /// Transfers partition leaderships at the request of the current leader.
     HandOver(HandOver),
-    /// New dynamic configuration.
+    /// Changes dynamic configuration.
     SetConfigs(SetConfigs),
-    /// A broker needs producer ids.
+    /// Allocates a block of producer IDs to a broker.
     AllocateProducerIds(AllocateProducerIds),
-    /// A broker needs a partition of `__remote_wal_log_metadata` (registration assigns one as well).
+    /// Assigns a broker a partition of `__remote_wal_log_metadata`. Registration also does this.
     AssignMetadataPartition(AssignMetadataPartition),
-    /// Leaders begin to append where objects confirm acks=all.
+    /// Opens WAL epochs, which leaders need before they append with object acknowledgement.
     OpenRun(OpenRun),
-    /// A broker will delete the oldest objects of its gapless stream.
+    /// Permits deletion of the oldest objects in a broker's sequenced WAL stream.
     StreamFloor(StreamFloor),
-    /// Others confirm acks=all from now on.
+    /// Switches partitions between replica and object acknowledgement.
     SwitchAck(SwitchAck),
-    /// Partitions without a live replica get another one.
+    /// Reassigns object-acknowledged partitions that have no live replica.
     TakeOver(TakeOver),
 }
 
-/// Raises the controller epoch.
+/// Activates a controller and increments the controller epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActivateController {
-    /// The node that leads the log.
+    /// The ID of the Raft leader.
     pub node: BrokerId,
-    /// Used by the first activation only.
+    /// The cluster ID. Only the first activation uses it.
     pub cluster_id: String,
-    /// Random; used by the first activation only.
+    /// A random incarnation ID. Only the first activation uses it.
     pub incarnation: Uuid,
 }
 
-/// This log was found to be an older copy. Rule: R13.
+/// Starts a new incarnation because the metadata log was restored from an older copy (R13).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BeginIncarnation {
-    /// The incarnation that the proposer saw.
+    /// The incarnation that the proposer considers current.
     pub before: Uuid,
-    /// Random.
+    /// The new, random incarnation ID.
     pub incarnation: Uuid,
 }
 
-/// A broker process starts. Its epoch will be the index of this entry. Rules: R2, R3.
+/// Registers a broker process. The log index of this entry becomes its broker epoch (R2, R3).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegisterBroker {
-    /// `node.id`.
+    /// The broker's `node.id`.
     pub broker: BrokerId,
-    /// Random id of the process.
+    /// A random ID that identifies the process.
     pub incarnation: Uuid,
-    /// The broker epoch that stopped cleanly last (a clean stop left a mark in every log folder).
+    /// The broker epoch of the last clean shutdown, if every log directory has its clean shutdown marker.
     pub previous_broker_epoch: Option<BrokerEpoch>,
-    /// Kernel boot it runs under; zero if unknown.
+    /// The kernel boot ID, or zero if it is unknown.
     pub boot_id: Uuid,
-    /// Ids of its log folders.
+    /// The IDs of the broker's log directories.
     pub log_folders: Vec<Uuid>,
-    /// Availability zone.
+    /// The broker's rack, usually its availability zone.
     pub rack: Option<String>,
-    /// Where it can be reached.
+    /// The broker's advertised listeners.
     pub listeners: Vec<Listener>,
-    /// Feature levels it supports.
+    /// The feature levels that the broker supports.
     pub features: BTreeMap<String, FeatureRange>,
 }
 
-/// Fences a broker: it loses its leaderships in the same entry.
+/// Fences a broker and moves its leaderships in the same log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FenceBroker {
-    /// Which.
+    /// The broker to fence.
     pub broker: BrokerId,
-    /// Its epoch.
+    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
 }
 
-/// Unfences a broker; partitions without a leader that it may lead get it.
+/// Unfences a broker and elects it for the leaderless partitions that it is eligible to lead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnfenceBroker {
-    /// Which.
+    /// The broker to unfence.
     pub broker: BrokerId,
-    /// Its epoch.
+    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
 }
 
-/// Starts a controlled shutdown. The broker is fenced by `FenceBroker` when it has stopped.
+/// Starts a controlled shutdown, which a later [`FenceBroker`] completes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlledShutdown {
-    /// Which.
+    /// The broker that is shutting down.
     pub broker: BrokerId,
-    /// Its epoch.
+    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
 }
 
-/// Forgets a broker.
+/// Unregisters a broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoveBroker {
-    /// Which.
+    /// The broker to unregister.
     pub broker: BrokerId,
 }
 
 /// Creates a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreateTopic {
-    /// Random.
+    /// A random ID for the new topic.
     pub topic_id: TopicId,
-    /// Kafka's rules for names.
+    /// The topic name, which must follow Kafka's naming rules.
     pub name: String,
-    /// Its own configuration entries, already checked by value.
+    /// The topic's configuration overrides. The proposer has validated the values.
     pub configs: Configs,
-    /// Replicas of partition 0, 1, …, the preferred leader first.
+    /// The replicas of each partition in partition order, with the preferred leader first.
     pub assignments: Vec<Vec<BrokerId>>,
 }
 
 /// Deletes a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteTopic {
-    /// Which.
+    /// The topic to delete.
     pub topic_id: TopicId,
 }
 
 /// Adds partitions to a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreatePartitions {
-    /// Which.
+    /// The topic to extend.
     pub topic_id: TopicId,
-    /// Number of the first new partition: how many the proposer saw.
+    /// The index of the first new partition, which must equal the current partition count.
     pub first: PartitionIndex,
-    /// Replicas of each new partition.
+    /// The replicas of each new partition.
     pub assignments: Vec<Vec<BrokerId>>,
 }
 
-/// A leader's changes of its partitions' ISRs; each is accepted or refused for itself.
+/// Changes the ISRs of a leader's partitions. Each change is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AlterPartition {
-    /// The leader.
+    /// The leader that sends the request.
     pub broker: BrokerId,
-    /// Its epoch.
+    /// The leader's broker epoch.
     pub broker_epoch: BrokerEpoch,
-    /// The changes.
+    /// One change per partition.
     pub changes: Vec<IsrChange>,
 }
 
-/// One partition's new ISR.
+/// A proposed ISR for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IsrChange {
-    /// Which partition.
+    /// The partition to change.
     pub key: PartitionKey,
-    /// The epoch in which the sender leads it.
+    /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// The record that the sender saw.
+    /// The partition epoch on which the change is based.
     pub partition_epoch: PartitionEpoch,
-    /// The ISR it wants, with the broker epochs of its fetchers (KIP-903).
+    /// The proposed ISR, with the broker epoch from each follower's fetch requests (KIP-903).
     pub isr: Vec<IsrMember>,
-    /// `Recovered` ends the recovery after an unclean election.
+    /// The leader recovery state. `Recovered` ends the recovery that follows an unclean election.
     pub recovery: LeaderRecovery,
 }
 
-/// Elections asked for by an administrator; each partition is elected or refused for itself.
+/// Runs leader elections for an administrator. Each partition succeeds or fails independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElectLeaders {
-    /// Which kind.
+    /// The election type.
     pub election: Election,
-    /// Which partitions.
+    /// The partitions that need an election.
     pub partitions: Vec<PartitionKey>,
 }
 
 /// Kafka's election types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Election {
-    /// 0: the first replica, if it is in sync. The present leader is told, and hands the partition over.
+    /// Type 0 elects the first replica if it is in sync. The controller asks the current leader to transfer leadership.
     Preferred,
-    /// 1: any live replica, if there is no leader; a leader that waits for what the bucket lacks, without that. May lose records.
+    /// Type 1 elects any live replica of a leaderless partition, or lets a leader that is blocked in WAL recovery skip
+    /// the missing objects. This can lose records.
     Unclean,
 }
 
-/// A leader gives partitions to other in-sync replicas, which have everything that it acknowledged; each is given or refused for
-/// itself. Rule: R15.
+/// Transfers leaderships to in-sync replicas that have all acknowledged records (R15).
+///
+/// Each transfer is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandOver {
-    /// The leader.
+    /// The current leader.
     pub broker: BrokerId,
-    /// Its epoch.
+    /// The leader's broker epoch.
     pub broker_epoch: BrokerEpoch,
-    /// What it gives.
+    /// One transfer per partition.
     pub partitions: Vec<HandedOver>,
 }
 
-/// One partition that changes hands.
+/// The leadership transfer of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandedOver {
-    /// Which partition.
+    /// The partition to transfer.
     pub key: PartitionKey,
-    /// The epoch in which the sender leads it.
+    /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// The record that the sender saw.
+    /// The partition epoch on which the transfer is based.
     pub partition_epoch: PartitionEpoch,
-    /// End of its log: nothing is appended behind it in this leader epoch.
+    /// The sender's log end offset. The sender appends nothing more in this leader epoch.
     pub end: Offset,
-    /// The next leader.
+    /// The new leader.
     pub to: BrokerId,
 }
 
-/// Changes dynamic configuration; the names and values were checked by the proposer.
+/// Changes dynamic configuration. The proposer has validated the keys and values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetConfigs {
-    /// Whose.
+    /// The resource to configure.
     pub resource: ConfigResource,
-    /// In order; an entry is changed once.
+    /// The changes, with at most one per key.
     pub changes: Vec<ConfigChange>,
 }
 
-/// One change of a configuration entry.
+/// A change to one configuration key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigChange {
-    /// Name of the entry.
+    /// The configuration key.
     pub name: String,
-    /// What happens to it.
+    /// The operation to apply.
     pub operation: ConfigOperation,
-    /// The value, or the list elements added or taken away; empty for `Delete`.
+    /// The new value, or the list elements to append or subtract. It is empty for `Delete`.
     pub value: String,
 }
 
-/// Kafka's incremental operations.
+/// The operations of Kafka's `IncrementalAlterConfigs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigOperation {
-    /// 0
+    /// Operation 0 sets the value.
     Set,
-    /// 1
+    /// Operation 1 removes the override.
     Delete,
-    /// 2: adds to a comma-separated list what it does not have. The proposer has checked that it is a list; without an
-    /// own value the list starts empty, so the proposer sends `Set` where a default must be extended.
+    /// Operation 2 appends the elements that a comma-separated list does not contain yet.
+    ///
+    /// The proposer checks that the key is a list. Without an override the list starts empty, so the proposer uses
+    /// `Set` to extend a default value.
     Append,
-    /// 3: takes away from a comma-separated list.
+    /// Operation 3 removes elements from a comma-separated list.
     Subtract,
 }
 
-/// Asks for the next block of producer ids.
+/// Allocates the next block of producer IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AllocateProducerIds {
-    /// For whom.
+    /// The broker that receives the block.
     pub broker: BrokerId,
-    /// Its epoch.
+    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
 }
 
-/// Asks for a partition of `__remote_wal_log_metadata`; without effect if the broker has one. Rule: R24.
+/// Assigns a broker a partition of `__remote_wal_log_metadata` unless it already has one (R24).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignMetadataPartition {
-    /// For whom.
+    /// The broker that needs a partition.
     pub broker: BrokerId,
 }
 
-/// Leaders begin to append where objects confirm acks=all; each run is opened or refused for itself. Rule: R14.
+/// Opens WAL epochs, which a leader needs before it appends with object acknowledgement (R14).
+///
+/// Each WAL epoch is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenRun {
-    /// The leader.
+    /// The leader that sends the request.
     pub broker: BrokerId,
-    /// The process whose stream the runs are in.
+    /// The leader's broker epoch, which identifies its WAL stream.
     pub broker_epoch: BrokerEpoch,
-    /// In whose names the stream lies.
+    /// The cluster incarnation in the stream's object keys.
     pub incarnation: Uuid,
-    /// Number of the bucket that it lies in.
+    /// The number of the bucket that stores the stream.
     pub bucket: u8,
-    /// What is to be opened.
+    /// One new WAL epoch per partition.
     pub runs: Vec<NewRun>,
 }
 
-/// A broker will delete the oldest objects of its gapless stream. Rule: R16: refused once it is fenced, so whoever seals the stream
-/// knows what can be missing for another reason than that it was never written.
+/// Permits deletion of the oldest objects in a broker's sequenced WAL stream (R16).
+///
+/// The command is rejected once the broker is fenced. A broker that seals the stream can therefore distinguish deleted
+/// objects from objects that were never written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamFloor {
-    /// Who writes the stream.
+    /// The broker that writes the stream.
     pub broker: BrokerId,
-    /// Which process of it.
+    /// The broker epoch that identifies the stream.
     pub broker_epoch: BrokerEpoch,
-    /// Number of the first object that stays.
+    /// The sequence number of the first object to retain.
     pub floor: u64,
 }
 
-/// One partition's new run.
+/// The WAL epoch to open for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewRun {
-    /// Which partition.
+    /// The partition that the WAL epoch belongs to.
     pub key: PartitionKey,
-    /// The epoch in which the sender leads it.
+    /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// Number of the next object of the stream.
+    /// The sequence number of the next object in the stream.
     pub first_object: u64,
-    /// Where the run before it ends, or the log of a leader that has appended without one.
+    /// The first offset, which is the end of the previous WAL epoch, or the log end offset if the leader has been
+    /// appending without one.
     pub start: Offset,
-    /// First offset of the log.
+    /// The partition's log start offset.
     pub log_start: Offset,
-    /// Below it the slow store holds the log, or nobody reads any more: runs that end there are forgotten.
+    /// Records below this offset are in tiered storage or no longer readable, so WAL epochs that end at or below it are
+    /// pruned.
     pub elsewhere: Offset,
 }
 
-/// Leaders whose topic changed `remote.wal.ack`: who is to confirm acks=all from now on holds everything that was acknowledged. Each is
-/// switched or refused for itself. Rule: R19.
+/// Completes a change of `remote.wal.ack` for a leader's partitions (R19).
+///
+/// The leader sends this once the new acknowledging side has all acknowledged records. Each switch is accepted or
+/// rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SwitchAck {
-    /// The leader.
+    /// The leader that sends the request.
     pub broker: BrokerId,
-    /// Its epoch.
+    /// The leader's broker epoch.
     pub broker_epoch: BrokerEpoch,
-    /// What is switched.
+    /// One switch per partition.
     pub switches: Vec<AckSwitch>,
 }
 
-/// One partition's switch.
+/// The acknowledgement mode switch of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AckSwitch {
-    /// Which partition.
+    /// The partition to switch.
     pub key: PartitionKey,
-    /// The epoch in which the sender leads it.
+    /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// The record that the sender saw: its ISR has everything below the high watermark.
+    /// The partition epoch whose ISR has all records below the high watermark.
     pub partition_epoch: PartitionEpoch,
-    /// Who confirms from now on.
+    /// The new acknowledgement mode.
     pub to: WalAck,
-    /// First offset of the log.
+    /// The partition's log start offset.
     pub log_start: Offset,
 }
 
-/// Partitions whose replicas are all gone, and which the bucket holds, go to other brokers; each is given or refused for itself. Rule: R21.
+/// Reassigns object-acknowledged partitions that have no live replica (R21).
+///
+/// The new leader recovers the log from the object store. Each reassignment is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TakeOver {
-    /// What is given.
+    /// One reassignment per partition.
     pub partitions: Vec<TakenOver>,
 }
 
-/// One partition that a new replica takes over.
+/// The new replica assignment of one offline partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TakenOver {
-    /// Which partition.
+    /// The partition to reassign.
     pub key: PartitionKey,
-    /// The record that the proposer saw.
+    /// The partition epoch on which the reassignment is based.
     pub partition_epoch: PartitionEpoch,
-    /// Its brokers from now on. The first leads.
+    /// The new replicas. The first one becomes the leader.
     pub replicas: Vec<BrokerId>,
 }
 
@@ -456,7 +469,7 @@ wire_kinds!(Command, "command", {
 });
 
 impl Proposal {
-    /// The bytes of one log entry.
+    /// Encodes the proposal as the payload of a log entry.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![MAGIC];
@@ -470,10 +483,11 @@ impl Proposal {
         out
     }
 
-    /// Reads the bytes of `encode`.
+    /// Decodes the output of [`Proposal::encode`].
     ///
     /// # Errors
-    /// Unknown magic, command or version (a newer binary wrote it: halt, never skip), or damaged bytes.
+    /// A [`WireError`] if the bytes are corrupt or have an unknown magic, command or version. The caller must stop
+    /// instead of skipping the entry, because a newer release may have written it.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let (head, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("command"))?;
         let (found, expected) = (crc32c::crc32c(head), u32::from_be_bytes(*crc));

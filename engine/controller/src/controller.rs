@@ -1,10 +1,10 @@
-//! One controller node: the log, the image, and who is alive.
+//! A controller node, which combines the Raft log, the metadata image and the broker sessions.
 //!
-//! Path: the control shard calls `propose`, `register` and `heartbeat` for requests, and serves `image` and
+//! The control shard calls `propose`, `register` and `heartbeat` to handle requests, and serves `image` and
 //! `events_after` to brokers. Everything runs on the shard that called `open`.
 //!
-//! Invariant: a node serves as the active controller only after its own `ActivateController` is applied, so its image
-//! holds everything before it. A node whose log failed serves nothing more (`failed` returns) and must end.
+//! A node acts as the active controller only after its own `ActivateController` command is applied, so its image
+//! includes all earlier entries. If its log fails, `failed` completes and the process must exit.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +37,7 @@ use crate::store::LogStore;
 use crate::voters::Voters;
 use crate::watch;
 
-/// A running controller node. Clones are the same node.
+/// A handle to a running controller node. Clones refer to the same node.
 #[derive(Clone)]
 pub struct Controller(pub(crate) Rc<Node>);
 
@@ -45,10 +45,10 @@ pub(crate) struct Node {
     pub(crate) config: ControllerConfig,
     pub(crate) raft: Raft<Quorum, StateMachine>,
     pub(crate) voters: Rc<Voters>,
-    /// A snapshot that another controller sends.
+    /// The snapshot that is being received from the leader.
     pub(crate) incoming: RefCell<Incoming>,
     machine: StateMachine,
-    /// The controller epoch in which this node is active.
+    /// The controller epoch in which this node is active, if any.
     active: watch::Sender<Option<ControllerEpoch>>,
     pub(crate) sessions: RefCell<Sessions>,
     commits: Cell<Commits>,
@@ -59,11 +59,12 @@ pub(crate) struct Node {
 }
 
 impl Controller {
-    /// Opens the node's log, begins the quorum of its voters if it is new, and starts its tasks on this shard. Messages of other
-    /// voters go to `answer_peer`.
+    /// Opens the metadata log, initializes the quorum if the log is new, and starts the node's tasks on this shard.
+    ///
+    /// The caller must pass messages from other voters to [`Controller::handle_peer_message`].
     ///
     /// # Errors
-    /// See `OpenError`; nothing runs then.
+    /// An [`OpenError`] if the node cannot start. No task is running in that case.
     pub fn open(config: ControllerConfig, peers: Rc<dyn Peers>) -> UnderWay<'static, Result<Self, OpenError>> {
         Box::pin(Self::begin(config, peers))
     }
@@ -103,20 +104,22 @@ impl Controller {
         Ok(controller)
     }
 
-    /// Proposes a command and waits until it is applied here. Dropped midway, the outcome is unknown.
+    /// Proposes a command and waits until this node has applied it. If the future is dropped, the outcome is unknown.
     ///
     /// # Errors
-    /// See `ProposeError`.
+    /// A [`ProposeError`] if this node is not active, the command is rejected or the outcome is unknown.
     pub async fn propose(&self, command: impl Into<Command>) -> Result<Committed, ProposeError> {
         let epoch = self.active_epoch().ok_or_else(|| self.not_active())?;
         self.write(epoch, command.into()).await
     }
 
-    /// Registers a broker process: refuses while another process with its id is alive, fences one that is not. The
-    /// process before it on the same log folders is not alive: it held their locks.
+    /// Registers a broker process and fences the previous process with the same ID.
+    ///
+    /// The previous process counts as dead if its session has expired or if the new process holds the locks on all of
+    /// its log directories.
     ///
     /// # Errors
-    /// `DuplicateRegistration` until the other's session has ended; else see `ProposeError`.
+    /// [`CommandError::DuplicateRegistration`] while the previous process may be alive, or any other [`ProposeError`].
     pub async fn register(&self, command: RegisterBroker) -> Result<BrokerEpoch, ProposeError> {
         let (broker, incarnation) = (command.broker, command.incarnation);
         let image = self.image();
@@ -139,10 +142,10 @@ impl Controller {
         Ok(epoch)
     }
 
-    /// Takes a broker's heartbeat; fences, unfences or moves its leaderships away as it wishes.
+    /// Handles a broker heartbeat, and fences, unfences or shuts down the broker as it requests.
     ///
     /// # Errors
-    /// `StaleBrokerEpoch` for a replaced process; else see `ProposeError`.
+    /// [`CommandError::StaleBrokerEpoch`] if another process has replaced the sender, or any other [`ProposeError`].
     pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<HeartbeatAnswer, ProposeError> {
         self.active_epoch().ok_or_else(|| self.not_active())?;
         let step = {
@@ -163,86 +166,88 @@ impl Controller {
         }
     }
 
-    /// The cluster after the last applied entry.
+    /// Returns the metadata image as of the last applied entry.
     #[must_use]
     pub fn image(&self) -> Arc<Image> {
         self.0.machine.image()
     }
 
-    /// All events above `index`, those of one index together; `None` if some are gone (take the image).
+    /// Returns all events after `index`, in log order.
+    ///
+    /// Returns `None` if some have been evicted, in which case the caller must fetch the full image.
     #[must_use]
     pub fn events_after(&self, index: MetadataIndex) -> Option<Vec<(MetadataIndex, Event)>> {
         self.0.machine.events_after(index)
     }
 
-    /// Waits until an entry above `index` is applied, at most `max_wait`.
+    /// Waits up to `max_wait` for an entry after `index` to be applied.
     pub async fn wait_past(&self, index: MetadataIndex, max_wait: Duration) {
-        // Both outcomes mean: look again.
+        // The caller checks the index again whether or not the wait timed out.
         let _ = timeout(max_wait, self.0.machine.wait_past(index)).await;
     }
 
-    /// The last index that is committed and applied here.
+    /// Returns the last index that is committed and applied on this node.
     #[must_use]
     pub fn commit_index(&self) -> MetadataIndex {
         self.image().index
     }
 
-    /// Whether this node may answer requests to the controller.
+    /// Returns whether this node is the active controller and may serve controller requests.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.active_epoch().is_some()
     }
 
-    /// The epoch in which this node is the active controller.
+    /// Returns the controller epoch if this node is the active controller.
     #[must_use]
     pub fn active_epoch(&self) -> Option<ControllerEpoch> {
         let image_epoch = self.image().controller_epoch;
         (*self.0.active.borrow()).filter(|epoch| *epoch == image_epoch && self.is_confirmed())
     }
 
-    /// Elections since this process first became active.
+    /// Returns statistics for partition leader elections since this process first became active.
     #[must_use]
     pub fn elections(&self) -> Elections {
         self.0.machine.elections()
     }
 
-    /// Commands that were committed since this process began.
+    /// Returns statistics for the commands that this process has committed.
     #[must_use]
     pub fn commits(&self) -> Commits {
         self.0.commits.get()
     }
 
-    /// Returns when this node is the active controller. It may lose that again at any time.
+    /// Waits until this node is the active controller. The node can lose that role again at any time.
     pub async fn wait_active(&self) {
         let mut active = self.0.active.subscribe();
-        // The sender lives in `self`, so the wait cannot fail.
+        // `self` owns the sender, so the wait cannot fail.
         let _ = active.wait_for(Option::is_some).await;
     }
 
-    /// Returns when another node is known to lead.
+    /// Waits until another node is known to be the Raft leader.
     pub async fn wait_other_leader(&self) {
         let mut seen = self.0.raft.server_metrics();
         let me = raft_id(self.0.config.node_id);
         while seen.borrow_and_update().current_leader.is_none_or(|leader| leader == me) {
             if seen.changed().await.is_err() {
-                // Raft has stopped: nobody will ever lead by this node's word.
+                // Raft has stopped, so this node will never learn of another leader.
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// The node that leads the log, if known here.
+    /// Returns the Raft leader, if this node knows it.
     #[must_use]
     pub fn leader(&self) -> Option<BrokerId> {
         self.leadership().leader
     }
 
-    /// Returns when the node cannot go on: its log failed. The process must end.
+    /// Waits until the metadata log fails, after which the process must exit.
     pub async fn failed(&self) {
         self.0.failed.wait().await;
     }
 
-    /// Lets another node lead if this one does, stops raft and its log, and waits for what is being written.
+    /// Transfers Raft leadership if this node has it, stops Raft and waits for pending log writes.
     pub fn shutdown(&self) -> UnderWay<'_, ()> {
         Box::pin(self.stop())
     }
@@ -251,11 +256,11 @@ impl Controller {
         self.0.active.send_replace(None);
         self.hand_over_leadership().await;
         self.0.tasks.borrow_mut().clear();
-        // The library reports only that its task did not end, which ours always do.
+        // The only possible error is a failed join, which cannot happen on this runtime.
         let _ = self.0.raft.shutdown().await;
         let writing = self.0.writing.borrow_mut().take();
         if let Some(writing) = writing {
-            // A reader of the library may outlive its task; then the last write is awaited, not the end.
+            // An openraft log reader can outlive its task and keep the writer open, so this wait has a timeout.
             let _ = timeout(self.0.config.propose_timeout, writing).await;
         }
     }
@@ -298,7 +303,7 @@ impl Controller {
         }
     }
 
-    /// Activates this node whenever it becomes the raft leader, and passivates it when it no longer is.
+    /// Activates this node when it becomes the Raft leader and deactivates it when it loses leadership.
     async fn follow_leadership(self) {
         let mut metrics = self.0.raft.server_metrics();
         let mut active_term = None;
@@ -315,7 +320,7 @@ impl Controller {
                 match self.activate().await {
                     Ok(()) => active_term = Some(term),
                     Err(error) => {
-                        tracing::warn!(%error, term, "controller is not active yet");
+                        tracing::warn!(%error, term, "failed to activate controller");
                         sleep(self.0.config.heartbeat_interval).await;
                         if !matches!(error, ProposeError::Stopped) {
                             continue;
@@ -327,7 +332,7 @@ impl Controller {
                 break;
             }
         }
-        tracing::error!("raft has stopped, this controller serves nothing more");
+        tracing::error!("Raft has stopped; the controller can no longer serve requests");
         self.0.active.send_replace(None);
         self.0.failed.raise();
     }
@@ -337,7 +342,7 @@ impl Controller {
         let command = ActivateController { node: self.0.config.node_id, cluster_id, incarnation: random_uuid() };
         let committed = self.write(self.image().controller_epoch, command.into()).await?;
         let Some(Event::ControllerActivated(event)) = committed.events.first() else {
-            unreachable!("an activation activates");
+            unreachable!("ActivateController always emits ControllerActivated");
         };
         let sessions = Sessions::new(self.0.config.session_timeout, now().as_duration());
         *self.0.sessions.borrow_mut() = sessions;
@@ -347,11 +352,11 @@ impl Controller {
         Ok(())
     }
 
-    /// Looks for ended sessions, ten times per session.
+    /// Fences brokers whose sessions have expired, checking ten times per session timeout.
     async fn fence_expired(self) {
         let pause = self.0.config.session_timeout / 10;
         let mut checked = now();
-        // It is not waited for: that would look as if this controller had stood still.
+        // Fencing runs in its own task, because awaiting it here would be mistaken for a pause of this controller.
         let mut fencing: Option<Task<()>> = None;
         loop {
             sleep(pause).await;
@@ -371,39 +376,41 @@ impl Controller {
         }
     }
 
-    /// Fences brokers side by side: each waits until other controllers have its entry on their disks, and these take many at once.
+    /// Fences brokers concurrently, so that the voters can sync many of the entries in one write.
     async fn fence(self, expired: Vec<FenceBroker>) {
         for some in expired.chunks(FENCES_AT_ONCE) {
             let propose = |command: &FenceBroker| {
-                tracing::warn!(broker = %command.broker, epoch = %command.broker_epoch, "broker session ended, fencing it");
+                tracing::warn!(broker = %command.broker, epoch = %command.broker_epoch, "broker session expired; fencing the broker");
                 let (controller, command) = (self.clone(), command.clone());
                 spawn(Class::Foreground, async move { controller.propose(command).await })
             };
             let proposed: Vec<_> = some.iter().map(propose).collect();
             for outcome in proposed {
                 if let Err(error) = outcome.await {
-                    tracing::warn!(%error, "broker is not fenced yet");
+                    tracing::warn!(%error, "failed to fence broker; will retry");
                 }
             }
         }
     }
 }
 
-/// Whether a process has all log folders of another under the same kernel boot, so that the other must have ended. Were
-/// it alive by some mistake (a copied folder), it would be fenced like one whose session ended.
+/// Returns whether the new process has locked all log directories of `other` within the same kernel boot.
+///
+/// If so, `other` must have exited. If it is still alive because a directory was copied, it is fenced as if its session
+/// had expired.
 fn has_taken_its_folders(command: &RegisterBroker, other: &BrokerImage) -> bool {
     let same_boot = !other.boot_id.is_zero() && other.boot_id == command.boot_id;
     let all = other.log_folders.iter().all(|folder| command.log_folders.contains(folder));
     same_boot && !other.log_folders.is_empty() && all
 }
 
-/// Makes the folder and syncs the names of all folders above it, else a power loss may take the whole log.
+/// Creates the directory and syncs all of its ancestors, so that a power loss cannot remove the whole log.
 async fn make_durable_folder(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).await?;
     for above in dir.ancestors().skip(1).filter(|above| !above.as_os_str().is_empty()) {
         match fs::sync_dir(above).await {
             Err(error) if error.kind() != io::ErrorKind::PermissionDenied => return Err(error),
-            _ => {} // a folder we may not even read was not made by us
+            _ => {} // This process did not create a directory that it cannot read.
         }
     }
     Ok(())
@@ -413,7 +420,7 @@ fn random_uuid() -> Uuid {
     Uuid::from_bytes(sakia_io::random_bytes())
 }
 
-/// Kafka draws ids until one has no leading dash, which a command line would take for an option.
+/// Generates a cluster ID. As in Kafka, it never starts with a dash, which command-line tools would parse as an option.
 fn random_cluster_id() -> String {
     loop {
         let id = random_uuid().to_string();
@@ -439,18 +446,18 @@ async fn start_raft(
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.entries_per_snapshot),
         max_in_snapshot_log_to_keep: config.entries_kept,
         enable_pre_vote: Some(true),
-        // Of several, a leader may have sent entries that its own disk lost with the power: in the same term it would write
-        // others in their place. Alone it has confirmed nothing that was not synced here.
+        // With several voters, a leader may have replicated entries that its own disk lost in a power failure. Resuming
+        // the same term would write different entries at those indexes. A single voter commits only what it has synced.
         enable_leader_restore: Some(config.voters.len() == 1),
         backoff: "50ms".to_owned(),
-        // A voter with an older copy of its folder gets what it lacks.
+        // Allow a voter whose directory was restored from an older copy to catch up.
         allow_log_reversion: Some(true),
         ..Config::default()
     };
     let raft_config = Arc::new(raft_config.validate().map_err(|error| refused(&error))?);
     let id = raft_id(config.node_id);
     let raft = Raft::new(id, raft_config, Network(voters), store, machine).await.map_err(|error| refused(&error))?;
-    // Addresses are in the settings: they may change, the set may not.
+    // Addresses come from the configuration and may change, but the set of voters is fixed.
     let members: BTreeMap<u64, BasicNode> =
         config.voters.iter().map(|voter| (raft_id(*voter), BasicNode::default())).collect();
     if !raft.is_initialized().await.map_err(|error| refused(&error))? {

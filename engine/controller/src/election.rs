@@ -1,11 +1,12 @@
-//! Who leads a partition, and who is in sync, after something changed: Kafka's rules with KIP-966.
+//! Partition leader election and ISR maintenance, following Kafka's rules with eligible leader replicas (KIP-966).
 //!
-//! Path: `apply` says what happened (a broker goes, comes, a leader wants another ISR); this file gives the partition's
-//! next record, or says that nothing changes.
+//! `apply` reports what happened to a partition, and this module computes the partition's next state. The behaviour
+//! matches Kafka's `PartitionChangeBuilder`. This module performs no I/O.
 //!
-//! Invariant: the leader is an active broker and a member of the ISR; the leader epoch grows with each change of leader,
-//! the partition epoch with each change at all; ELR and ISR share no member.
-//! Source: Kafka `PartitionChangeBuilder`, read for its behaviour. Pure.
+//! # Invariants
+//! - The leader is an ISR member, and is an active broker when it is elected.
+//! - The leader epoch increases with every change of leader, and the partition epoch with every change.
+//! - The ISR and the ELR are disjoint.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use crate::image::{BrokerImage, Image, IsrMember, LeaderRecovery, PartitionImage
 const MIN_INSYNC: &str = "min.insync.replicas";
 const UNCLEAN: &str = "unclean.leader.election.enable";
 
-/// The brokers as they will be after the entry that is being applied.
+/// A view of the brokers that includes the change made by the entry being applied.
 #[derive(Clone)]
 pub(crate) struct Brokers<'a> {
     image: &'a BTreeMap<BrokerId, BrokerImage>,
@@ -44,13 +45,13 @@ impl<'a> Brokers<'a> {
         }
     }
 
-    /// Whether the process that opened a run is still unfenced: only its fence takes the partition from it. Rule: R15.
+    /// Returns whether the process that opened `wal_epoch` is unfenced, in which case it keeps the partition (R15).
     fn holds(&self, run: &Run) -> bool {
         let found = self.look_up(run.broker);
         found.is_some_and(|(epoch, standing)| epoch == run.broker_epoch && standing != Standing::Fenced)
     }
 
-    /// The broker as a new member of an ISR, if it may lead.
+    /// Returns the broker as an ISR member if it is active and can therefore be elected.
     pub(crate) fn candidate(&self, broker: BrokerId) -> Option<IsrMember> {
         match self.look_up(broker) {
             Some((broker_epoch, Standing::Active)) => Some(IsrMember { broker, broker_epoch }),
@@ -59,14 +60,14 @@ impl<'a> Brokers<'a> {
     }
 }
 
-/// The settings of a topic that elections depend on.
+/// The topic configuration that affects elections.
 #[derive(Clone, Copy)]
 pub(crate) struct Rules {
     pub(crate) min_insync: usize,
     pub(crate) unclean: Unclean,
 }
 
-/// Whether a replica that may lack acknowledged records may lead.
+/// Whether a replica that may be missing acknowledged records can be elected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unclean {
     Refused,
@@ -74,7 +75,7 @@ pub(crate) enum Unclean {
 }
 
 impl Rules {
-    /// A topic's rules: its own entry, else the cluster's dynamic one, else Kafka's defaults.
+    /// Resolves each value from the topic override, then the dynamic cluster default, then Kafka's default.
     pub(crate) fn of(image: &Image, topic: &TopicImage) -> Self {
         let min_insync = image.topic_config(topic, MIN_INSYNC).and_then(|text| text.trim().parse().ok()).unwrap_or(1);
         let allowed = image.topic_config(topic, UNCLEAN).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
@@ -83,46 +84,46 @@ impl Rules {
     }
 }
 
-/// Whether a configuration entry changes who is eligible.
+/// Returns whether the configuration key affects ELR membership.
 pub(crate) fn decides_eligibility(config: &str) -> bool {
     config == MIN_INSYNC
 }
 
-/// What a broker comes back with.
+/// The state of a restarted broker's log directories.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Folders {
-    /// Every log folder that it had.
+    /// All previous log directories are present.
     Known,
-    /// A new one in the place of one that it had: what was in that is gone.
+    /// At least one log directory was replaced, and its data is lost.
     New,
 }
 
-/// What happens to a partition.
+/// The cause of a partition update.
 pub(crate) enum Happening {
-    /// Brokers came or went; the ISR loses `without`, if anybody. The last member stays.
+    /// The set of active brokers changed. `without` is removed from the ISR unless it is the last member.
     Brokers { without: Option<BrokerId> },
-    /// A broker comes back and may lack stored records: it leaves ISR and ELR even as the last one. Rule: R3.
+    /// A broker restarted and may have lost records. It leaves the ISR and the ELR even as the last member (R3).
     UncleanReturn { broker: BrokerId, folders: Folders },
-    /// The last in-sync replica registered again after a clean stop: its membership gets the new epoch.
+    /// A broker restarted cleanly. If it is the last ISR member, it stays in the ISR with its new broker epoch.
     CleanReturn { member: IsrMember },
-    /// The leader wants this ISR; it was checked.
+    /// The leader proposed this ISR, which has already been validated.
     Isr { isr: Vec<IsrMember>, recovery: LeaderRecovery },
-    /// This broker shall lead; it was checked to be an active member of the ISR.
+    /// Leadership moves to this broker, which the caller has verified to be an active ISR member.
     Move { to: BrokerId },
-    /// Settings changed.
+    /// The topic's configuration changed.
     Settings,
 }
 
-/// Who comes before others.
+/// The brokers that take precedence in an election.
 #[derive(Clone, Copy)]
 struct Claims {
-    /// Among those in sync.
+    /// The broker to prefer among the ISR members.
     wanted: Option<BrokerId>,
-    /// Where nobody is eligible.
+    /// The broker to prefer when the ISR and the ELR are empty.
     last_known: Option<BrokerId>,
 }
 
-/// The record after `happening`, or `None` if it stays as it is.
+/// Returns the partition's state after `trigger`, or `None` if it does not change.
 pub(crate) fn settle(
     before: &PartitionImage,
     happening: Happening,
@@ -132,7 +133,7 @@ pub(crate) fn settle(
     let mut after = before.clone();
     let mut wanted = None;
     let mut gone = None;
-    // An ISR that the leader states again ends what it had proposed on this partition epoch: it must see a new one (R11).
+    // Even an unchanged ISR bumps the partition epoch, to invalidate the leader's earlier proposals (R11).
     let confirms = matches!(happening, Happening::Isr { .. });
     match happening {
         Happening::Brokers { without } => {
@@ -184,7 +185,7 @@ fn returns_in_its_epoch(before: &PartitionImage, after: &PartitionImage) -> bool
     is_planted(Planted::EpochReused) && after.leader.is_none_or(|leader| Some(leader) == last)
 }
 
-/// The record of a new partition: all active replicas are in sync, the first of them leads.
+/// Returns the state of a new partition, in which all active replicas are in sync and the first of them leads.
 pub(crate) fn first_record(replicas: &[BrokerId], wal_ack: WalAck, brokers: &Brokers<'_>) -> Option<PartitionImage> {
     let isr: Vec<IsrMember> = replicas.iter().filter_map(|&broker| brokers.candidate(broker)).collect();
     let leader = isr.first()?.broker;
@@ -204,7 +205,8 @@ pub(crate) fn first_record(replicas: &[BrokerId], wal_ack: WalAck, brokers: &Bro
     })
 }
 
-/// While the ISR is below min.insync.replicas the high watermark stands still, so whoever left it then stays eligible.
+/// Computes the ELR. The high watermark does not advance while the ISR is smaller than `min.insync.replicas`, so
+/// replicas that leave the ISR during that time stay eligible.
 fn next_elr(before: &PartitionImage, isr: &[IsrMember], gone: Option<BrokerId>, rules: Rules) -> Vec<BrokerId> {
     if isr.len() >= rules.min_insync {
         return Vec::new();
@@ -237,7 +239,7 @@ fn elect(before: &PartitionImage, after: &mut PartitionImage, claims: Claims, br
         return;
     }
     if let Some(member) = after.replicas.iter().filter(|broker| after.elr.contains(broker)).find_map(live) {
-        // The last in-sync replica stood in the ISR although it is gone; it holds all that this one does, and stays eligible.
+        // The last ISR member is unavailable, but it has every record that the new leader has, so it moves to the ELR.
         let last = std::mem::replace(&mut after.isr, vec![member]);
         let eligible = |broker: &BrokerId| after.elr.contains(broker) || last.iter().any(|old| old.broker == *broker);
         let replicas = after.replicas.iter().copied();
@@ -257,11 +259,11 @@ fn elect(before: &PartitionImage, after: &mut PartitionImage, claims: Claims, br
     }
 }
 
-/// Who leads although it may lack acknowledged records. Rule: R3, R20.
+/// Chooses a leader that may be missing acknowledged records (R3, R20).
 ///
-/// Where nobody is eligible it is the last known leader, as in Kafka. One that came back on a new log folder holds less than
-/// any replica that has its folder: such a one leads if it is live, and is waited for while it is registered. Only where
-/// none is left does an empty replica lead.
+/// If the ISR and the ELR are empty, the last known leader is elected, as in Kafka. If that broker was wiped, any
+/// intact replica has more data, so an active one is elected and a registered one is waited for. A wiped replica is
+/// elected only if no intact replica remains.
 fn unclean_leader(
     after: &PartitionImage,
     last_known: Option<BrokerId>,
@@ -284,16 +286,16 @@ fn unclean_leader(
     chosen.or_else(|| full().or_else(any).filter(|_| rules.unclean == Unclean::Allowed))
 }
 
-/// Whether the leader of `after` was chosen although it may lack acknowledged records.
+/// Returns whether the leader of `after` was elected although it may be missing acknowledged records.
 pub(crate) fn is_unclean(before: &PartitionImage, after: &PartitionImage) -> bool {
     if after.wal_ack == WalAck::Object {
-        // Any replica takes from the bucket what it lacks, unless it was told to go on without.
+        // Any replica can recover from the object store, so only a forced recovery that skips objects is unclean.
         return (before.recovery, after.recovery) == (LeaderRecovery::Recovered, LeaderRecovery::Recovering);
     }
     after.leader.is_some_and(|leader| after.leader != before.leader && !before.is_eligible(leader))
 }
 
-/// Who led last, or was eligible last, if `after` has no leader.
+/// Returns the last eligible replica or the last leader, to be recorded if `after` has no leader.
 fn last_known_leader(before: &PartitionImage, after: &PartitionImage, gone: Option<BrokerId>) -> Option<BrokerId> {
     let last_eligible =
         gone.filter(|&broker| before.is_eligible(broker) && after.isr.is_empty() && after.elr.is_empty());
@@ -301,8 +303,8 @@ fn last_known_leader(before: &PartitionImage, after: &PartitionImage, gone: Opti
 }
 
 fn check(partition: &PartitionImage) {
-    assert!(partition.leader.is_none_or(|leader| partition.in_isr(leader)), "the leader is in the ISR");
-    assert!(!partition.elr.iter().any(|broker| partition.in_isr(*broker)), "ELR and ISR share no member");
+    assert!(partition.leader.is_none_or(|leader| partition.in_isr(leader)), "the leader must be in the ISR");
+    assert!(!partition.elr.iter().any(|broker| partition.in_isr(*broker)), "the ISR and the ELR must be disjoint");
     let replicas = &partition.replicas;
-    assert!(partition.isr.iter().all(|member| replicas.contains(&member.broker)), "the ISR consists of replicas");
+    assert!(partition.isr.iter().all(|member| replicas.contains(&member.broker)), "every ISR member must be a replica");
 }

@@ -1,119 +1,119 @@
-//! Why a command was refused when it was applied, and Kafka's error code for it.
+//! The reasons for rejecting a command, and their Kafka error codes.
 //!
-//! A refused command is an entry of the log like any other; it changed nothing. Pure.
+//! A rejected command remains in the metadata log like any other entry, but does not change the image.
 
 use sakia_protocol::ids::{BrokerId, TopicId};
 
-/// Refusals, ordered by what the sender does next.
+/// The reason why a command was rejected. Variants are grouped by how the sender should react.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
-    // The sender asks again, elsewhere or later.
-    /// Proposed by a controller that is no longer active.
+    // The sender should retry later or on another controller.
+    /// The proposing controller is no longer active.
     #[error("another controller is active")]
     NotController,
-    /// Another process with this id is alive: wait until its session ends.
+    /// Another process with this broker ID is alive. The sender must wait for that session to expire.
     #[error("broker {broker} is registered by another live process")]
     DuplicateRegistration {
-        /// The id.
+        /// The contested broker ID.
         broker: BrokerId,
     },
-    /// The first replica is not in sync or not live.
+    /// The preferred replica is not in sync or not active.
     #[error("preferred leader is not available")]
     PreferredLeaderNotAvailable,
-    /// No replica may lead.
+    /// No replica can be elected.
     #[error("no eligible leader is available")]
     EligibleLeadersNotAvailable,
-    /// A member of the wanted ISR is fenced, stopping, or has another broker epoch.
-    #[error("broker {broker} cannot join the in-sync replicas now")]
+    /// A member of the proposed ISR is fenced, is shutting down or has a different broker epoch.
+    #[error("broker {broker} is not eligible to join the ISR")]
     IneligibleReplica {
-        /// The member.
+        /// The ineligible broker.
         broker: BrokerId,
     },
 
-    // The sender acts on an old image: it waits for a newer one.
-    /// The broker was registered anew, or never.
+    // The sender has stale metadata and should wait for an update.
+    /// The broker has registered again with a newer epoch, or is not registered.
     #[error("broker epoch of broker {broker} is stale")]
     StaleBrokerEpoch {
-        /// The sender.
+        /// The broker that sent the request.
         broker: BrokerId,
     },
-    /// No broker has this id.
+    /// No broker is registered with this ID.
     #[error("broker {broker} is not registered")]
     BrokerNotRegistered {
-        /// The id.
+        /// The unknown broker ID.
         broker: BrokerId,
     },
-    /// The leader epoch is older.
+    /// The request's leader epoch is older than the current one.
     #[error("leader epoch is fenced")]
     FencedLeaderEpoch,
-    /// The partition epoch is older.
+    /// The request's partition epoch is older than the current one.
     #[error("partition epoch is stale")]
     InvalidUpdateVersion,
-    /// No topic has this id.
+    /// No topic has this ID.
     #[error("unknown topic id {topic_id}")]
     UnknownTopicId {
-        /// The id.
+        /// The unknown topic ID.
         topic_id: TopicId,
     },
     /// The topic has no such partition.
     #[error("unknown partition")]
     UnknownPartition,
-    /// The partition has the leader that was asked for.
+    /// The partition already has a suitable leader.
     #[error("no election needed")]
     ElectionNotNeeded,
 
-    // The sender's mistake: it asks for something else.
-    /// The name is taken.
+    // The request is invalid and should not be retried.
+    /// A topic with this name already exists.
     #[error("topic {name} exists")]
     TopicExists {
-        /// The name.
+        /// The requested topic name.
         name: String,
     },
-    /// The name breaks Kafka's rules.
+    /// The topic name violates Kafka's naming rules.
     #[error("invalid topic name: {reason}")]
     InvalidTopic {
-        /// Which rule.
+        /// The rule that the name violates.
         reason: &'static str,
     },
-    /// The number of partitions is not what it must be.
+    /// The partition count is zero or does not match the topic.
     #[error("invalid number of partitions")]
     InvalidPartitions,
-    /// The replicas of a partition cannot be as asked.
+    /// The replica assignment is invalid.
     #[error("invalid replica assignment: {reason}")]
     InvalidAssignment {
-        /// Why.
+        /// What is wrong with the assignment.
         reason: &'static str,
     },
-    /// There are fewer brokers than replicas, or none is active.
+    /// The replication factor exceeds the number of brokers, or no broker is active.
     #[error("invalid replication factor: {known} brokers")]
     InvalidReplicationFactor {
-        /// How many brokers there are; 0 if none is active.
+        /// The number of registered brokers, or 0 if none is active.
         known: usize,
     },
-    /// A configuration entry that may not be set here.
+    /// The configuration key or value is not allowed for this resource.
     #[error("invalid configuration: {reason}")]
     InvalidConfig {
-        /// Why.
+        /// What is wrong with the configuration.
         reason: &'static str,
     },
-    /// Anything else that no right sender asks.
+    /// The request is invalid for another reason.
     #[error("invalid request: {reason}")]
     InvalidRequest {
-        /// Why.
+        /// What is wrong with the request.
         reason: &'static str,
     },
-    /// A bound of `limits.rs`.
-    #[error("too many {what}, the bound is {max}")]
+    /// The command would exceed one of the [`crate::limits`].
+    #[error("too many {what}; the limit is {max}")]
     TooMany {
-        /// Of what.
+        /// The limited resource.
         what: &'static str,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
 }
 
 impl CommandError {
-    /// Kafka's error code.
+    /// Returns the Kafka error code.
     #[must_use]
     pub const fn code(&self) -> i16 {
         match self {

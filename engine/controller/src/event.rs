@@ -1,9 +1,10 @@
-//! What an entry of the controller log did: the typed result of `apply`, sent to brokers.
+//! Metadata events, which describe the effects of a metadata log entry.
 //!
-//! Path: from `apply` through the ring of recent events and the metadata stream to `Image::apply` on every broker.
-//! An event carries the new state, not the difference, so that applying it twice is harmless. In the metadata stream an
-//! event is `index i64, kind u16, version u16, body`; all events of one index belong together.
-//! Pure.
+//! The controller produces events by applying commands, and brokers pass them to `Image::apply`. An event carries the
+//! new state instead of a difference, so applying it twice is harmless.
+//!
+//! In the metadata stream an event is encoded as `index i64, kind u16, version u16, body`. All events with the same
+//! index form one atomic change.
 
 use std::sync::Arc;
 
@@ -14,171 +15,172 @@ use sakia_protocol::ids::{
 use crate::image::{BrokerImage, ConfigResource, Configs, PartitionImage, Standing, TopicImage};
 use crate::wire::{wire_kinds, wire_struct};
 
-/// One change of the image.
+/// A single change to the metadata image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A controller took over.
+    /// A controller became active.
     ControllerActivated(ControllerActivated),
-    /// A broker process is known, fenced at first.
+    /// A broker registered. A new registration starts out fenced.
     BrokerRegistered(BrokerRegistered),
-    /// Fenced, unfenced, or about to stop.
+    /// A broker was fenced or unfenced, or began a controlled shutdown.
     BrokerStandingChanged(BrokerStandingChanged),
-    /// A broker is no longer registered.
+    /// A broker was unregistered.
     BrokerRemoved(BrokerRemoved),
-    /// A topic with all its partitions.
+    /// A topic was created.
     TopicCreated(TopicCreated),
-    /// A topic is gone.
+    /// A topic was deleted.
     TopicDeleted(TopicDeleted),
-    /// More partitions of a topic.
+    /// Partitions were added to a topic.
     PartitionsAdded(PartitionsAdded),
-    /// New leader, ISR or epochs.
+    /// A partition's leader, ISR or other state changed.
     PartitionChanged(PartitionChanged),
-    /// A leader is asked to hand a partition over. Changes nothing by itself.
+    /// The controller asks a leader to transfer its leadership. This event does not change the image.
     LeaderWanted(LeaderWanted),
-    /// New dynamic configuration.
+    /// Dynamic configuration changed.
     ConfigsSet(ConfigsSet),
-    /// Which partition of `__remote_wal_log_metadata` a broker writes.
+    /// A broker was assigned its partition of `__remote_wal_log_metadata`.
     MetadataPartitionAssigned(MetadataPartitionAssigned),
-    /// A block of producer ids belongs to a broker.
+    /// A block of producer IDs was allocated to a broker.
     ProducerIdsAllocated(ProducerIdsAllocated),
-    /// Objects of a gapless stream may be deleted below a number.
+    /// The deletion floor of a sequenced WAL stream was raised.
     StreamFloorSet(StreamFloorSet),
 }
 
-/// A controller took over; it has seen everything before this entry. Or the same one found that its log is an older copy.
+/// A controller became active after applying all earlier entries, or the active controller started a new incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControllerActivated {
-    /// Which.
+    /// The active controller.
     pub controller: BrokerId,
-    /// One above the last, or the same with another incarnation.
+    /// The controller epoch. An activation increments it, and a new incarnation does not.
     pub controller_epoch: ControllerEpoch,
-    /// Set by the first activation, the same ever after.
+    /// The cluster ID, which never changes after the first activation.
     pub cluster_id: String,
-    /// Set by the first activation, the same until the log is found to be an older copy.
+    /// The incarnation ID, which changes only when the metadata log is restored from an older copy.
     pub incarnation: Uuid,
 }
 
-/// A broker process is known. Its `epoch` is the index of this entry, unless the same process registers again.
+/// A broker registered. Its epoch is the index of this entry, unless the same process registered again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerRegistered {
-    /// Which.
+    /// The broker's ID.
     pub broker: BrokerId,
-    /// All that is known of it.
+    /// The complete registration.
     pub registration: BrokerImage,
 }
 
-/// Fenced, unfenced, or about to stop.
+/// A broker was fenced or unfenced, or began a controlled shutdown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerStandingChanged {
-    /// Which.
+    /// The broker's ID.
     pub broker: BrokerId,
-    /// Its epoch.
+    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
-    /// What it may do from now on.
+    /// The broker's new state.
     pub standing: Standing,
 }
 
-/// No longer registered.
+/// A broker was unregistered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerRemoved {
-    /// Which.
+    /// The broker's ID.
     pub broker: BrokerId,
-    /// Its last epoch.
+    /// The broker's last epoch.
     pub broker_epoch: BrokerEpoch,
 }
 
-/// A new topic.
+/// A topic was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicCreated {
-    /// All of it.
+    /// The new topic, including all of its partitions.
     pub topic: Arc<TopicImage>,
 }
 
-/// A topic is gone.
+/// A topic was deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicDeleted {
-    /// Which.
+    /// The ID of the deleted topic.
     pub topic_id: TopicId,
-    /// Its name, free again.
+    /// The name of the deleted topic, which can now be reused.
     pub name: String,
 }
 
-/// More partitions of a topic.
+/// Partitions were added to a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionsAdded {
-    /// Whose.
+    /// The topic that was extended.
     pub topic_id: TopicId,
-    /// Number of the first of them.
+    /// The index of the first new partition.
     pub first: PartitionIndex,
-    /// They, in order.
+    /// The new partitions, in index order.
     pub partitions: Vec<PartitionImage>,
 }
 
-/// A partition's new record.
+/// A partition's state changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionChanged {
-    /// Which.
+    /// The partition that changed.
     pub key: PartitionKey,
-    /// The whole record.
+    /// The partition's complete new state.
     pub partition: PartitionImage,
 }
 
-/// Another in-sync replica is to lead. The present leader gives the partition away once that one has everything (R15); if it
-/// cannot, or has not heard of it, it leads on.
+/// Asks the leader to transfer leadership to another in-sync replica once that replica has caught up (R15).
+///
+/// If the leader cannot complete the transfer or never sees this event, it remains the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderWanted {
-    /// Which partition.
+    /// The partition to transfer.
     pub key: PartitionKey,
-    /// The leadership that is to end.
+    /// The leader epoch that the request applies to.
     pub leader_epoch: LeaderEpoch,
-    /// Who is to lead.
+    /// The requested new leader.
     pub to: BrokerId,
 }
 
-/// New values of configuration entries; `None` removes one.
+/// The dynamic configuration of a resource changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigsSet {
-    /// Whose.
+    /// The resource whose configuration changed.
     pub resource: ConfigResource,
-    /// Name and new value.
+    /// Each changed key with its new value. `None` removes the override.
     pub changes: Vec<(String, Option<String>)>,
 }
 
-/// Rule: R24.
+/// A broker was assigned its partition of `__remote_wal_log_metadata` (R24).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetadataPartitionAssigned {
-    /// The uploading broker.
+    /// The broker that writes to the partition.
     pub broker: BrokerId,
-    /// Its partition.
+    /// The assigned partition.
     pub partition: PartitionIndex,
 }
 
-/// Producer ids `first..first + count`.
+/// The producer IDs `first..first + count` were allocated to a broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProducerIdsAllocated {
-    /// Whose they are.
+    /// The broker that owns the block.
     pub broker: BrokerId,
-    /// Its epoch.
+    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
-    /// The first.
+    /// The first producer ID in the block.
     pub first: i64,
-    /// How many.
+    /// The number of producer IDs in the block.
     pub count: i64,
 }
 
-/// Rule: R16.
+/// The objects of a sequenced WAL stream below `floor` may now be deleted (R16).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamFloorSet {
-    /// Who writes the stream.
+    /// The broker that writes the stream.
     pub broker: BrokerId,
-    /// Which process of it.
+    /// The broker epoch that identifies the stream.
     pub broker_epoch: BrokerEpoch,
-    /// Number of the first object that stays.
+    /// The sequence number of the first object to retain.
     pub floor: u64,
 }
 
 impl ConfigsSet {
-    /// Makes the change in the entries of the resource.
+    /// Applies the changes to the resource's configuration.
     pub fn change(&self, configs: &mut Configs) {
         for (name, value) in &self.changes {
             match value {
@@ -190,7 +192,7 @@ impl ConfigsSet {
 }
 
 impl ProducerIdsAllocated {
-    /// The first id behind the block.
+    /// Returns the first producer ID after the block.
     #[must_use]
     pub fn next(&self) -> i64 {
         self.first.checked_add(self.count).expect("producer ids stay below 2^63")

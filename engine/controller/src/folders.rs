@@ -1,12 +1,14 @@
-//! By which folder each voter is known. One that comes with another folder has forgotten what it voted and confirmed.
+//! Tracks the directory ID of each voter, to detect a voter that has lost its disk.
 //!
-//! Path: every message between controllers tells what its sender knows, and `voters` listens to nobody with an unknown folder.
-//! `voting` admits a new folder once nothing rests any more on what the old one held; a later admission is told on like all else.
+//! A voter with a new directory has forgotten its votes and the entries that it acknowledged. Every message between
+//! controllers carries the sender's directory IDs, and `voters` rejects messages from an unknown directory. `voting`
+//! admits a new directory once the quorum no longer depends on the old one, and the admission spreads with later
+//! messages.
 //!
 //! ```text
-//! known-voters   text: version, id of this folder, then `node.id admission folder` per line
+//! known-voters   text: version, this directory's ID, then one `node.id admission directory-id` line per voter
 //! ```
-//! Invariant: what a message taught is on disk before the message has an effect, so a restart forgets no voter.
+//! Directory IDs learned from a message are persisted before the message is processed, so they survive a restart.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,7 +25,7 @@ use tokio::sync::Mutex;
 const FILE: &str = "known-voters";
 const VERSION: &str = "0";
 
-/// Drawn when a folder is first used.
+/// A random ID that is generated when a metadata directory is first used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct FolderId(u128);
 
@@ -35,12 +37,12 @@ impl fmt::Display for FolderId {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Known {
-    /// How often the voter's folder was replaced.
+    /// The number of times that the voter's directory has been replaced.
     admission: u32,
     folder: FolderId,
 }
 
-/// Voters and their folders, as far as they are known. Pure.
+/// The known directory of each voter. This type is serialized in peer messages, including its field names.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Folders(BTreeMap<i32, Known>);
 
@@ -49,7 +51,7 @@ impl Folders {
         self.0.get(&voter.get()).map(|known| known.folder)
     }
 
-    /// Takes over voters that were not known, and folders that were admitted since.
+    /// Adds unknown voters and adopts directories that were admitted more recently.
     fn learn(&mut self, told: &Self) {
         for (voter, told) in &told.0 {
             let known = self.0.entry(*voter).or_insert(*told);
@@ -67,7 +69,7 @@ impl Folders {
     fn write(&self, own: FolderId) -> String {
         let mut text = format!("{VERSION}\n{own}\n");
         for (voter, Known { admission, folder }) in &self.0 {
-            writeln!(text, "{voter} {admission} {folder}").expect("memory takes it");
+            writeln!(text, "{voter} {admission} {folder}").expect("writing to a String cannot fail");
         }
         text
     }
@@ -88,7 +90,7 @@ impl Folders {
     }
 }
 
-/// What this node knows, in memory and on disk.
+/// This node's persistent record of the voters' directory IDs.
 pub(crate) struct FolderBook {
     file: PathBuf,
     me: BrokerId,
@@ -98,13 +100,13 @@ pub(crate) struct FolderBook {
 }
 
 impl FolderBook {
-    /// Reads the book of a controller's folder, or begins it.
+    /// Loads the `known-voters` file in `dir`, or creates it with a new directory ID.
     pub(crate) async fn open(dir: &Path, me: BrokerId) -> io::Result<Self> {
         let file = dir.join(FILE);
         let (own, saved) = match fs::read_file(&file).await {
             Ok(bytes) => {
                 let read = String::from_utf8(bytes).ok().and_then(|text| Folders::read(&text));
-                read.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("{FILE} cannot be read")))?
+                read.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("failed to parse {FILE}")))?
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 (FolderId(u128::from_be_bytes(random_bytes())), Folders::default())
@@ -126,12 +128,12 @@ impl FolderBook {
         self.known.borrow().clone()
     }
 
-    /// Whether the others know this node by another folder than it has.
+    /// Returns whether the other voters know this node by a different directory ID.
     pub(crate) fn is_replaced(&self) -> bool {
         !self.is_known(self.me, self.own)
     }
 
-    /// Whether the voter is known by this folder.
+    /// Returns whether `directory` is the admitted directory of `voter`.
     pub(crate) fn is_known(&self, voter: BrokerId, folder: FolderId) -> bool {
         self.known.borrow().of(voter) == Some(folder)
     }
@@ -146,7 +148,7 @@ impl FolderBook {
         self.save().await
     }
 
-    /// Returns when everything known is on disk, whoever writes it.
+    /// Waits until the current state is on disk, writing it unless a concurrent call already has.
     async fn save(&self) -> io::Result<()> {
         let mut saved = self.saved.lock().await;
         let known = self.known();
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_voter_is_not_replaced_by_what_another_says_unless_it_was_admitted() {
+    fn known_directory_is_replaced_only_by_later_admission() {
         let mut known = folders(&[(3, 0, 30), (4, 1, 41)]);
         known.learn(&folders(&[(3, 0, 31), (4, 0, 40), (5, 0, 50)]));
         assert_eq!(known, folders(&[(3, 0, 30), (4, 1, 41), (5, 0, 50)]));
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_comes_back_and_a_damaged_one_does_not() {
+    fn file_round_trips_and_corrupt_file_is_rejected() {
         let known = folders(&[(3, 0, 30), (4, 1, u128::MAX)]);
         let text = known.write(FolderId(7));
         assert_eq!(

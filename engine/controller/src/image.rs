@@ -1,13 +1,13 @@
-//! What the cluster looks like after one index of the controller log: the same code on controller and broker.
+//! The metadata image, which is the state of the cluster at one index of the metadata log.
 //!
-//! Path: from `apply` (controller) or the metadata stream (broker) to everything that asks who leads what.
-//! An image changes by events only, in log order; applying the events of an index twice changes nothing, so a reader
-//! that reconnects may repeat the last index. Equal images have equal bytes.
+//! Controllers and brokers share this code. An image changes only by applying events in log order. Applying the events
+//! of an index twice has no effect, so a reader that reconnects may repeat the last index. Equal images have identical
+//! encodings.
 //!
 //! ```text
 //! magic "SKIM" · format version u16 = 1 · body (fields in the order of `Image`) · crc32c u32 over all before it
 //! ```
-//! Pure.
+//! This module performs no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,212 +23,217 @@ use crate::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, w
 const MAGIC: [u8; 4] = *b"SKIM";
 const FORMAT: u16 = 1;
 
-/// The entry that says who is to confirm acks=all.
+/// The topic configuration key that selects the acknowledgement mode for `acks=all`.
 const WAL_ACK: &str = "remote.wal.ack";
 
-/// The entry that sends closed segments to the slow store.
+/// The topic configuration key that enables tiered storage.
 const TIERED: &str = "remote.storage.enable";
 
-/// Configuration entries by name.
+/// Configuration values by key.
 pub type Configs = BTreeMap<String, String>;
 
-/// The whole cluster at one index.
+/// The cluster metadata at one log index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {
-    /// Index of the last entry in this image.
+    /// The index of the last entry that this image includes.
     pub index: MetadataIndex,
-    /// Kafka's cluster id (22 characters); empty before the first controller is active.
+    /// The 22-character cluster ID. It is empty until the first controller becomes active.
     pub cluster_id: String,
-    /// Random id of this life of the controller log; part of every object key in the bucket.
+    /// A random ID for this history of the metadata log. It is part of the object keys in the bucket.
     pub incarnation: Uuid,
     /// The active controller.
     pub controller_id: Option<BrokerId>,
-    /// Counts activations; 0 before the first.
+    /// The number of controller activations so far.
     pub controller_epoch: ControllerEpoch,
-    /// Registered brokers.
+    /// The registered brokers.
     pub brokers: BTreeMap<BrokerId, BrokerImage>,
-    /// Dynamic configuration of brokers, the cluster and groups; a topic's is in its `TopicImage`.
+    /// The dynamic configuration of brokers, groups and the cluster. Topic configuration is in [`TopicImage`].
     pub configs: BTreeMap<ConfigResource, Configs>,
-    /// Partition of `__remote_wal_log_metadata` per broker; kept when the broker is removed. Rule: R24.
+    /// Each broker's partition of `__remote_wal_log_metadata`. The assignment outlives the broker's registration (R24).
     pub metadata_partitions: BTreeMap<BrokerId, PartitionIndex>,
-    /// First producer id not handed out.
+    /// The first producer ID that has not been allocated.
     pub next_producer_id: i64,
-    /// Of gapless streams: objects below this number may be deleted, whoever looks. Rule: R16.
+    /// For each sequenced WAL stream, the sequence number below which objects may be deleted at any time (R16).
     pub floors: BTreeMap<(BrokerId, BrokerEpoch), u64>,
     topics: BTreeMap<TopicId, Arc<TopicImage>>,
     names: BTreeMap<String, TopicId>,
 }
 
-/// One registered broker process.
+/// The registration of one broker process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerImage {
-    /// Index of its registration.
+    /// The broker epoch, which is the log index of the registration.
     pub epoch: BrokerEpoch,
-    /// Random id of the process.
+    /// A random ID that identifies the process.
     pub incarnation: Uuid,
-    /// Kernel boot under which it runs; zero if unknown. Rule: R3.
+    /// The kernel boot ID, or zero if it is unknown (R3).
     pub boot_id: Uuid,
-    /// Ids of its log folders. Rule: R3: a folder that is gone cannot hold what was stored.
+    /// The IDs of the broker's log directories. An ID that is missing after a restart indicates data loss (R3).
     pub log_folders: Vec<Uuid>,
-    /// Availability zone.
+    /// The broker's rack, usually its availability zone.
     pub rack: Option<String>,
-    /// Where it can be reached.
+    /// The broker's advertised listeners.
     pub listeners: Vec<Listener>,
-    /// Feature levels it supports, e.g. `sakia.wal`.
+    /// The feature levels that the broker supports, such as `sakia.wal`.
     pub features: BTreeMap<String, FeatureRange>,
-    /// Whether it leads nothing and serves nobody.
+    /// Whether the broker is fenced, active or shutting down.
     pub standing: Standing,
 }
 
-/// What a registered broker may do.
+/// The state of a registered broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// No session, or not yet caught up: leads nothing, joins no ISR.
+    /// The broker has no session or has not caught up. It cannot lead partitions or join an ISR.
     Fenced,
-    /// Takes part in everything.
+    /// The broker can lead partitions and join ISRs.
     Active,
-    /// Unfenced, but about to stop: leads nothing new, joins no ISR.
+    /// The broker is in controlled shutdown. It is unfenced, but cannot be elected or join an ISR.
     ShuttingDown,
 }
 
-/// An address of a broker.
+/// An advertised listener of a broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listener {
-    /// E.g. `PLAINTEXT`.
+    /// The listener name, such as `PLAINTEXT`.
     pub name: String,
-    /// Host name or address that clients use.
+    /// The host name or address that clients connect to.
     pub host: String,
-    /// TCP port.
+    /// The TCP port.
     pub port: u16,
-    /// How it is secured.
+    /// The listener's security protocol.
     pub protocol: SecurityProtocol,
 }
 
-/// Kafka's security protocols, with its numbers.
+/// Kafka's security protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecurityProtocol {
-    /// 0
+    /// `PLAINTEXT`, with ID 0.
     Plaintext,
-    /// 1
+    /// `SSL`, with ID 1.
     Tls,
-    /// 2
+    /// `SASL_PLAINTEXT`, with ID 2.
     SaslPlaintext,
-    /// 3
+    /// `SASL_SSL`, with ID 3.
     SaslTls,
 }
 
-/// Lowest and highest level of a feature, both supported.
+/// The inclusive range of supported levels of a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FeatureRange {
-    /// Lowest level.
+    /// The lowest supported level.
     pub min: i16,
-    /// Highest level, inclusive.
+    /// The highest supported level.
     pub max: i16,
 }
 
-/// Whose dynamic configuration.
+/// A resource that has dynamic configuration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConfigResource {
-    /// Every broker (Kafka: broker resource with an empty name).
+    /// The defaults for all brokers, which Kafka models as a broker resource with an empty name.
     Cluster,
-    /// One broker.
+    /// A single broker.
     Broker(BrokerId),
-    /// One topic. Never a key in `Image::configs`.
+    /// A topic. This variant is never a key in `Image::configs`.
     Topic(TopicId),
-    /// One group.
+    /// A consumer group.
     Group(String),
 }
 
-/// One topic.
+/// The metadata of one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicImage {
-    /// Identity.
+    /// The topic ID.
     pub id: TopicId,
-    /// Name, unique at any index.
+    /// The topic name, which is unique within an image.
     pub name: String,
-    /// Its own configuration entries (not the defaults).
+    /// The topic's configuration overrides, without defaults.
     pub configs: Configs,
-    /// Partition 0, 1, …
+    /// The partitions, in index order.
     pub partitions: Vec<PartitionImage>,
 }
 
-/// One partition.
+/// The metadata of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionImage {
-    /// Assigned brokers, the preferred leader first.
+    /// The assigned replicas, with the preferred leader first.
     pub replicas: Vec<BrokerId>,
-    /// In-sync replicas, in no particular order.
+    /// The in-sync replicas, in no particular order.
     pub isr: Vec<IsrMember>,
-    /// Eligible leader replicas (KIP-966): left the ISR while it was below min.insync.replicas, so they hold all below
-    /// the high watermark. Never members of `isr`.
+    /// The eligible leader replicas (KIP-966), which are never members of `isr`.
+    ///
+    /// They left the ISR while it was below `min.insync.replicas`, so they have all records below the high watermark.
     pub elr: Vec<BrokerId>,
-    /// Who led last, or the last eligible replica; only while there is no leader.
+    /// The last leader or last eligible replica. It is set only while the partition has no leader.
     pub last_known_leader: Option<BrokerId>,
-    /// The leader: a member of the ISR.
+    /// The leader, which is always an ISR member.
     pub leader: Option<BrokerId>,
-    /// Grows with each change of `leader`.
+    /// Increases whenever `leader` changes.
     pub leader_epoch: LeaderEpoch,
-    /// Grows with each change of any field.
+    /// Increases whenever any field changes.
     pub partition_epoch: PartitionEpoch,
-    /// Whether the leader was elected cleanly.
+    /// Whether the leader is recovering from an unclean election.
     pub recovery: LeaderRecovery,
-    /// Replicas that came back on a new log folder since they were last in sync: they hold nothing that was acknowledged.
+    /// The replicas that lost a log directory since they were last in sync. They are assumed to have no records.
     pub emptied: Vec<BrokerId>,
-    /// Where the bucket holds what was appended, oldest first; empty where only replicas have it. Rule: R14.
+    /// The WAL epochs that locate the records in the object store, oldest first (R14). The list is empty if the
+    /// partition relies only on its replicas.
     pub runs: Vec<Run>,
-    /// Who holds everything that was acknowledged with acks=all. Rule: R19.
+    /// The acknowledgement mode in effect, which determines where all `acks=all` records are guaranteed to be (R19).
     pub wal_ack: WalAck,
-    /// Records below were deleted, which objects may still hold: whoever begins with the bucket alone begins here. 0 without runs.
+    /// The offset at which recovery from the object store starts. WAL objects may still contain deleted records below
+    /// it. It is 0 if there are no WAL epochs.
     pub log_start: Offset,
 }
 
-/// Who confirms acks=all (`remote.wal.ack`).
+/// The acknowledgement mode for `acks=all` (`remote.wal.ack`).
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
 pub enum WalAck {
-    /// The in-sync replicas.
+    /// A write is acknowledged once all in-sync replicas have it.
     #[default]
     Replica,
-    /// The bucket: whoever is assigned may lead. Rule: R18.
+    /// A write is acknowledged once the object store has it, so any assigned replica can be elected (R18).
     Object,
 }
 
-/// The stretch of one broker process's gapless stream that belongs to one leadership of a partition. It ends where the next
-/// one starts.
+/// The part of a broker's sequenced WAL stream that holds one leader epoch of a partition.
+///
+/// A WAL epoch ends where the next one starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// Number of the bucket that the stream lies in. Rule: R13.
+    /// The number of the bucket that stores the stream (R13).
     pub bucket: u8,
-    /// Who leads, and writes the stream.
+    /// The leader that writes the stream.
     pub broker: BrokerId,
-    /// Which process of it.
+    /// The broker epoch that identifies the stream.
     pub broker_epoch: BrokerEpoch,
-    /// In whose names the objects lie: that of the controller log when the run was opened.
+    /// The cluster incarnation when the WAL epoch was opened, which is part of the object keys.
     pub incarnation: Uuid,
-    /// Number of the first object that may hold something of it.
+    /// The sequence number of the first object that may contain records of this WAL epoch.
     pub first_object: u64,
-    /// The leadership.
+    /// The leader epoch in which the records were written.
     pub leader_epoch: LeaderEpoch,
-    /// Its first offset.
+    /// The first offset.
     pub start: Offset,
-    /// Where it ends, if its leader gave the partition away; else whoever leads next finds the end in the stream. Rule: R15.
+    /// The end offset, if the leader transferred leadership. Otherwise the next leader finds the end by scanning the
+    /// stream (R15).
     pub end: Option<Offset>,
 }
 
-/// One in-sync replica.
+/// A member of an ISR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IsrMember {
-    /// The broker.
+    /// The replica's broker ID.
     pub broker: BrokerId,
-    /// Its broker epoch when it was found in sync (KIP-903).
+    /// The replica's broker epoch when it joined the ISR (KIP-903).
     pub broker_epoch: BrokerEpoch,
 }
 
 /// Kafka's leader recovery state (KIP-704).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderRecovery {
-    /// 0: elected cleanly, or recovery has ended.
+    /// State 0: the leader was elected cleanly or has finished recovery.
     Recovered,
-    /// 1: elected uncleanly; it first extends its log from the bucket. Rule: R20.
+    /// State 1: the leader was elected uncleanly and must first recover records from the object store (R20).
     Recovering,
 }
 
@@ -252,59 +257,61 @@ impl Default for Image {
 }
 
 impl Image {
-    /// All topics, by id.
+    /// Returns all topics, ordered by ID.
     pub fn topics(&self) -> impl ExactSizeIterator<Item = &Arc<TopicImage>> {
         self.topics.values()
     }
 
-    /// All topics, by name.
+    /// Returns all topics, ordered by name.
     pub fn topics_by_name(&self) -> impl ExactSizeIterator<Item = &Arc<TopicImage>> {
         self.names.values().map(|id| self.topics.get(id).expect("each name belongs to a topic"))
     }
 
-    /// The topic with this id.
+    /// Looks up a topic by ID.
     #[must_use]
     pub fn topic(&self, id: &TopicId) -> Option<&Arc<TopicImage>> {
         self.topics.get(id)
     }
 
-    /// The topic with this name.
+    /// Looks up a topic by name.
     #[must_use]
     pub fn topic_named(&self, name: &str) -> Option<&Arc<TopicImage>> {
         self.topics.get(self.names.get(name)?)
     }
 
-    /// One partition.
+    /// Looks up a partition by topic ID and index.
     #[must_use]
     pub fn partition(&self, key: &PartitionKey) -> Option<&PartitionImage> {
         self.topics.get(&key.topic_id)?.partitions.get(key.partition.index())
     }
 
-    /// Partitions of all topics, in order of key.
+    /// Returns the partitions of all topics, ordered by topic ID and index.
     pub fn partitions(&self) -> impl Iterator<Item = (PartitionKey, &PartitionImage)> {
         self.topics.values().flat_map(|topic| topic.keys().zip(&topic.partitions))
     }
 
-    /// The broker, if `epoch` is its present one.
+    /// Returns the broker's registration if `epoch` is its current broker epoch.
     #[must_use]
     pub fn broker_at(&self, id: BrokerId, epoch: BrokerEpoch) -> Option<&BrokerImage> {
         self.brokers.get(&id).filter(|broker| broker.epoch == epoch)
     }
 
-    /// Brokers that may lead, in order of id.
+    /// Returns the brokers that can lead partitions, ordered by ID.
     pub fn active_brokers(&self) -> impl Iterator<Item = BrokerId> {
         self.brokers.iter().filter(|(_, broker)| broker.is_active() && !broker.is_read_replica()).map(|(id, _)| *id)
     }
 
-    /// A topic's value of a configuration entry: its own, else the cluster's dynamic one.
+    /// Returns the topic's override for `name`, or else the dynamic cluster default.
     #[must_use]
     pub fn topic_config<'a>(&'a self, topic: &'a TopicImage, name: &str) -> Option<&'a str> {
         let cluster = || self.configs.get(&ConfigResource::Cluster)?.get(name);
         topic.configs.get(name).or_else(cluster).map(String::as_str)
     }
 
-    /// Takes over the events of the entry at `index`, one after the other. Several events may have one index.
-    /// Panics if the index lies behind the image: events were skipped or mixed up.
+    /// Applies one event of the log entry at `index`. An entry can have several events.
+    ///
+    /// # Panics
+    /// Panics if `index` is below the image's index, which means that events were reordered.
     pub fn apply(&mut self, index: MetadataIndex, event: &Event) {
         self.advance(index);
         match event {
@@ -352,14 +359,17 @@ impl Image {
         }
     }
 
-    /// Notes that everything up to `index` is in this image, also entries without an event.
-    /// Panics if `index` lies behind it.
+    /// Advances the image to `index`, which also accounts for entries that have no events.
+    ///
+    /// # Panics
+    /// Panics if `index` is below the image's index.
     pub fn advance(&mut self, index: MetadataIndex) {
-        assert!(index >= self.index, "metadata index went back from {} to {index}", self.index);
+        assert!(index >= self.index, "metadata index moved backwards from {} to {index}", self.index);
         self.index = index;
     }
 
-    /// Nobody seals a stream any more in which no partition has its last run.
+    /// Removes the floors of the broker's old streams that hold no partition's latest WAL epoch. Such streams will
+    /// never be sealed, so their floors are not needed.
     fn forget_floors(&mut self, broker: BrokerId) {
         let present = self.brokers.get(&broker).map(|broker| broker.epoch);
         let mut kept = std::mem::take(&mut self.floors);
@@ -394,7 +404,7 @@ impl Image {
         }
     }
 
-    /// The bytes of the whole image.
+    /// Encodes the whole image.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
@@ -405,10 +415,10 @@ impl Image {
         out
     }
 
-    /// Reads the bytes of `encode`.
+    /// Decodes the output of [`Image::encode`].
     ///
     /// # Errors
-    /// Another format, a wrong checksum or malformed bytes.
+    /// A [`WireError`] if the format version is unknown, the checksum does not match or the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let (head, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("image"))?;
         let (found, expected) = (crc32c::crc32c(head), u32::from_be_bytes(*crc));
@@ -426,20 +436,22 @@ impl Image {
 }
 
 impl TopicImage {
-    /// Keys of its partitions, in order.
+    /// Returns the IDs of the topic's partitions, in index order.
     pub fn keys(&self) -> impl Iterator<Item = PartitionKey> + use<> {
         let topic_id = self.id;
         let count = i32::try_from(self.partitions.len()).expect("bounded by TOPIC_PARTITIONS_MAX");
         (0..count).map(move |number| PartitionKey { topic_id, partition: PartitionIndex::new(number) })
     }
 
-    /// Who is to confirm acks=all. Partitions get there one by one, each when the other side holds all that it must. Rule: R19.
+    /// Returns the configured acknowledgement mode.
+    ///
+    /// After a change, each partition switches separately, once the new acknowledging side has all its records (R19).
     #[must_use]
     pub fn wal_ack(&self) -> WalAck {
         WalAck::of(&self.configs)
     }
 
-    /// Whether its closed segments go to the slow store (KIP-405).
+    /// Returns whether the topic uses tiered storage (KIP-405).
     #[must_use]
     pub fn is_tiered(&self) -> bool {
         self.configs.get(TIERED).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
@@ -447,19 +459,21 @@ impl TopicImage {
 }
 
 impl PartitionImage {
-    /// Whether the broker is an in-sync replica.
+    /// Returns whether the broker is in the ISR.
     #[must_use]
     pub fn in_isr(&self, broker: BrokerId) -> bool {
         self.isr.iter().any(|member| member.broker == broker)
     }
 
-    /// The run of the present leadership, if it was opened.
+    /// Returns the WAL epoch of the current leader epoch, if the leader has opened one.
     #[must_use]
     pub fn open_run(&self) -> Option<&Run> {
         self.runs.last().filter(|run| run.leader_epoch == self.leader_epoch)
     }
 
-    /// The same, where no other replica may lead before the bucket says what this run holds. Rule: R15.
+    /// Returns the current WAL epoch if a successor would have to seal the stream to find its end (R15).
+    ///
+    /// No other replica can be elected until the owner of this WAL epoch is fenced.
     #[must_use]
     pub fn binding_run(&self) -> Option<&Run> {
         self.open_run().filter(|run| self.wal_ack == WalAck::Object && run.end.is_none())
@@ -472,7 +486,7 @@ impl PartitionImage {
         self.leader.is_none() || (self.wal_ack == WalAck::Object && self.open_run().is_none())
     }
 
-    /// Whether the broker may be taken for one that holds everything that was acknowledged.
+    /// Returns whether the broker is in the ISR or the ELR, and therefore has all acknowledged records.
     #[must_use]
     pub fn is_eligible(&self, broker: BrokerId) -> bool {
         self.in_isr(broker) || self.elr.contains(&broker)
@@ -480,18 +494,18 @@ impl PartitionImage {
 }
 
 impl WalAck {
-    /// As a topic with these entries wants it.
+    /// Returns the mode that a topic's configuration selects.
     pub(crate) fn of(configs: &Configs) -> Self {
         configs.get(WAL_ACK).map_or(Self::Replica, |value| Self::named(value.trim()))
     }
 
-    /// The value of `remote.wal.ack`; checked where it is set.
+    /// Parses a value of `remote.wal.ack`. Values are validated when they are set, so an unknown one maps to `Replica`.
     #[must_use]
     pub fn named(name: &str) -> Self {
         if name == Self::Object.name() { Self::Object } else { Self::Replica }
     }
 
-    /// As AlterPartition has it.
+    /// Returns the mode's encoding in `AlterPartition` requests.
     #[must_use]
     pub const fn number(self) -> i8 {
         match self {
@@ -500,7 +514,7 @@ impl WalAck {
         }
     }
 
-    /// Reads [`WalAck::number`].
+    /// Decodes the result of [`WalAck::number`].
     #[must_use]
     pub const fn from_number(number: i8) -> Option<Self> {
         match number {
@@ -510,7 +524,7 @@ impl WalAck {
         }
     }
 
-    /// As `remote.wal.ack` has it.
+    /// Returns the mode as a value of `remote.wal.ack`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -521,13 +535,13 @@ impl WalAck {
 }
 
 impl BrokerImage {
-    /// Whether it may become a leader or join an ISR.
+    /// Returns whether the broker can be elected or join an ISR.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.standing == Standing::Active
     }
 
-    /// Whether it is fenced.
+    /// Returns whether the broker is fenced.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.standing == Standing::Fenced
@@ -535,7 +549,7 @@ impl BrokerImage {
 }
 
 impl SecurityProtocol {
-    /// Kafka's number.
+    /// Returns Kafka's ID for the protocol.
     #[must_use]
     pub const fn to_wire(self) -> i16 {
         match self {
@@ -546,7 +560,7 @@ impl SecurityProtocol {
         }
     }
 
-    /// From Kafka's number.
+    /// Returns the protocol with the given Kafka ID.
     #[must_use]
     pub const fn from_wire(number: i16) -> Option<Self> {
         match number {
@@ -570,16 +584,16 @@ wire_struct!(TopicImage { id, name, configs, partitions });
 wire_choice!(WalAck { Replica = 0, Object = 1 });
 wire_struct!(Run { bucket, broker, broker_epoch, incarnation, first_object, leader_epoch, start, end });
 
-/// Set in the byte of `recovery` when `emptied` follows it. Nearly always it is empty, and takes no byte.
+/// A flag in the `recovery` byte which indicates that `wiped_replicas` follows. An empty list is omitted.
 const EMPTIED_FOLLOWS: u8 = 0x80;
 
-/// The same for `runs`, which come after it.
+/// A flag in the `recovery` byte which indicates that `wal_epochs` follows, after `wiped_replicas`.
 const RUNS_FOLLOW: u8 = 0x40;
 
-/// Set in the same byte where objects confirm acks=all.
+/// A flag in the `recovery` byte which indicates object acknowledgement.
 const OBJECTS_CONFIRM: u8 = 0x20;
 
-/// Set in the same byte when `log_start` follows `runs`.
+/// A flag in the `recovery` byte which indicates that `log_start` follows, after `wal_epochs`.
 const LOG_START_FOLLOWS: u8 = 0x10;
 
 const FLAGS: u8 = EMPTIED_FOLLOWS | RUNS_FOLLOW | OBJECTS_CONFIRM | LOG_START_FOLLOWS;
@@ -598,7 +612,7 @@ impl Wire for PartitionImage {
         let runs = if self.runs.is_empty() { 0 } else { RUNS_FOLLOW };
         let objects = if self.wal_ack == WalAck::Object { OBJECTS_CONFIRM } else { 0 };
         let log_start = if self.log_start == Offset::ZERO { 0 } else { LOG_START_FOLLOWS };
-        *out.last_mut().expect("the byte of recovery") |= emptied | runs | objects | log_start;
+        *out.last_mut().expect("the recovery byte was just written") |= emptied | runs | objects | log_start;
         if emptied != 0 {
             self.emptied.put(out);
         }
@@ -632,13 +646,13 @@ impl Wire for PartitionImage {
         if byte & EMPTIED_FOLLOWS != 0 {
             partition.emptied = Wire::take(input)?;
             if partition.emptied.is_empty() {
-                return Err(malformed("emptied replicas"));
+                return Err(malformed("wiped replicas"));
             }
         }
         if byte & RUNS_FOLLOW != 0 {
             partition.runs = Wire::take(input)?;
             if partition.runs.is_empty() {
-                return Err(malformed("runs"));
+                return Err(malformed("WAL epochs"));
             }
         }
         if byte & LOG_START_FOLLOWS != 0 {
@@ -692,7 +706,7 @@ impl Wire for Image {
         self.metadata_partitions.put(out);
         self.next_producer_id.put(out);
         self.topics.put(out);
-        // Nearly always there are none, as in images of earlier releases.
+        // An empty map is omitted, which keeps the encoding compatible with earlier releases.
         if !self.floors.is_empty() {
             self.floors.put(out);
         }

@@ -1,11 +1,16 @@
-//! The metadata quorum: what the cluster agrees on, one log, one image.
+//! The controller quorum, which replicates the cluster metadata through a Raft log.
 //!
-//! Reading order: `image` (what is known), `command` (what is proposed), `apply` (what it does, checked in log order),
-//! `event` (what brokers see), `election`, `placement` and `read_replica` (the rules), `sessions` (who is alive); then the acting half:
-//! `store` (the log on disk), `snapshot`, `state_machine`, `runtime` and `network` (what raft stands on), `controller`; then how
-//! several of them agree: `peers` (the way to the others), `voters` (whom one believes), `folders`, `parts`, `voting`.
+//! The decision logic performs no I/O. The active controller proposes a `command`, and `apply` validates it in log
+//! order and turns it into events that update the metadata image on controllers and brokers. `election` chooses
+//! partition leaders, `placement` assigns replicas, and `sessions` tracks broker liveness.
 //!
-//! Invariant: openraft is named in this crate only, and no type of it leaves.
+//! `controller` runs a node. It connects openraft to the on-disk log (`store`), to `snapshot` and `state_machine`, to
+//! the shard's executor (`runtime`) and to the other voters (`network`).
+//!
+//! Voters communicate through the `peers` transport. `voters` validates each message, `voter_directories` detects lost
+//! disks, `snapshot_transfer` splits snapshots into chunks, and `voting` handles incoming messages.
+//!
+//! Only this crate depends on openraft, and its public API exposes no openraft type.
 
 pub mod apply;
 pub mod command;

@@ -1,76 +1,80 @@
-//! Bounds of the control plane: why each, and what happens at it.
+//! Limits of the control plane.
 //!
-//! Whatever would pass a bound of the metadata is refused at apply (`CommandError::TooMany`), before it is in an image:
-//! the image of every broker is bounded by these numbers.
+//! A command that would exceed a metadata limit is rejected with `CommandError::TooMany` when it is applied. These
+//! limits therefore bound the size of every broker's image.
 
 use std::time::Duration;
 
-/// Brokers that may be registered at once; a further registration is refused.
+/// The maximum number of registered brokers.
 pub const BROKERS_MAX: usize = 1_000;
-/// Broker ids that were ever registered: each keeps a partition of the WAL metadata topic; a new id beyond is refused.
+/// The maximum number of distinct broker IDs ever registered. Each keeps a partition of the WAL metadata topic.
 pub const BROKER_IDS_MAX: usize = 10_000;
-/// Partitions of one topic; more is refused. Kafka's own bound for one request is the same.
+/// The maximum number of partitions in a topic. Kafka has the same limit for one request.
 pub const TOPIC_PARTITIONS_MAX: usize = 10_000;
-/// Partitions of the whole cluster; more is refused. Keeps an image below about 100 MB.
+/// The maximum number of partitions in the cluster, which keeps an image below about 100 MB.
 pub const CLUSTER_PARTITIONS_MAX: usize = 200_000;
-/// Runs that a partition's record lists, one for each leader that wrote something since its log start, or since what the slow store holds.
-/// At it a further one is refused, and the partition has no leader that appends until retention has moved its log start: no record that
-/// the bucket alone holds is forgotten.
+/// The maximum number of WAL epochs per partition.
+///
+/// Each leader that wrote records which are neither deleted nor tiered needs one. At the limit, new WAL epochs are
+/// rejected and the partition accepts no writes until retention or tiering frees one, so that records that exist only
+/// in the WAL stay reachable.
 pub const RUNS_MAX: usize = 1_000;
-/// Replicas of one partition; more is refused.
+/// The maximum replication factor.
 pub const REPLICAS_MAX: usize = 32;
-/// Entries in one configuration map; more is refused.
+/// The maximum number of configuration overrides per resource.
 pub const CONFIG_ENTRIES_MAX: usize = 500;
-/// Bytes of one configuration name or value, host name or rack; longer is refused.
+/// The maximum size in bytes of a configuration key or value, host name or rack.
 pub const TEXT_BYTES_MAX: usize = 32 * 1024;
-/// Listeners or log folders in one registration; more is refused.
+/// The maximum number of listeners, log directories or features in a registration.
 pub const REGISTRATION_ITEMS_MAX: usize = 64;
-/// Characters of a topic name; longer is refused (Kafka's bound: the folder name must fit a file system).
+/// The maximum length of a topic name. As in Kafka, the partition directory's name must fit file system limits.
 pub const TOPIC_NAME_LEN_MAX: usize = 249;
-/// Producer ids handed out at once (Kafka's block).
+/// The number of producer IDs in a block, as in Kafka.
 pub const PRODUCER_ID_BLOCK: i64 = 1_000;
 
-/// Leader epochs, and blocks of producer ids, that may have been given out behind the end of a log that is an older copy: a
-/// new incarnation begins that far above its own. 32,000 incarnations fit the 31 bits of a leader epoch.
+/// The number of leader epochs and producer ID blocks that a new incarnation skips.
+///
+/// They may have been issued after the copy from which the metadata log was restored. About 32,000 incarnations fit
+/// into the 31 bits of a leader epoch.
 pub const LOST_EPOCHS_MAX: i32 = 1 << 16;
 
-/// Events kept for brokers that follow the log; an older reader takes the whole image.
+/// The maximum number of events cached for brokers. A broker that is further behind fetches the full image.
 pub const RECENT_EVENTS_MAX: usize = 10_000;
-/// Snapshots on disk; older ones are removed.
+/// The number of snapshots retained on disk.
 pub const SNAPSHOTS_KEPT: usize = 2;
-/// Entries after which a snapshot is made (default).
+/// The default number of log entries between snapshots.
 pub const ENTRIES_PER_SNAPSHOT: u64 = 20_000;
-/// Entries that stay in log and memory behind a snapshot, for a controller that is a little late (default).
+/// The default number of entries retained below a snapshot, so that a slightly lagging voter needs no snapshot.
 pub const ENTRIES_KEPT: u64 = 5_000;
-/// Bytes of one record in the controller's own log; a longer one is our mistake or damage.
+/// The maximum size of a metadata log record. A larger record indicates a bug or corruption.
 pub const LOG_RECORD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Bytes after which no further record joins a write of the controller's log; the next write takes it.
+/// The size at which a metadata log write stops accepting jobs. Remaining jobs go into the next write.
 pub const LOG_WRITE_BYTES_SOFT_MAX: usize = 4 * 1024 * 1024;
-/// Jobs taken from the queue of the controller's log at once.
+/// The maximum number of jobs that the log writer dequeues at once.
 pub const LOG_JOBS_PER_WRITE_MAX: usize = 256;
-/// Jobs waiting for the controller's log; raft waits for room beyond.
+/// The capacity of the log writer's queue. Raft waits while the queue is full.
 pub const LOG_JOBS_WAITING_MAX: usize = 1_024;
 
-/// Brokers that are fenced at once. The next ones wait for them.
+/// The maximum number of concurrent fencing proposals.
 pub const FENCES_AT_ONCE: usize = 64;
 
-/// Controllers that vote; more is refused. Five take two failures, and each further one makes every change slower.
+/// The maximum number of voters. Five tolerate two failures, and each additional voter slows down commits.
 pub const VOTERS_MAX: usize = 5;
-/// Bytes of entries after which no further one joins a message to another controller; the next message takes it.
+/// The size at which an `AppendEntries` message stops accepting entries.
 pub const PEER_ENTRIES_BYTES_SOFT_MAX: usize = 1 << 20;
-/// Bytes of a snapshot in one message to another controller.
+/// The maximum number of snapshot bytes in one message.
 pub const SNAPSHOT_PART_BYTES: usize = 1 << 20;
-/// Largest message between controllers: one entry beyond the soft bound, and room for what stands around it.
+/// The maximum size of a message between controllers, which allows one entry beyond the soft limit plus framing.
 pub const PEER_MESSAGE_BYTES_MAX: usize = PEER_ENTRIES_BYTES_SOFT_MAX + LOG_RECORD_BYTES_MAX + (1 << 20);
-/// How long another controller may take to answer a message; the connection counts as broken then.
+/// The timeout for a request to another controller, after which the connection is considered broken.
 pub const PEER_ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Between two lines in the log about trouble with one other controller.
+/// The minimum interval between warnings about the same peer.
 pub const PEER_TROUBLE_PAUSE: Duration = Duration::from_secs(60);
-/// How long a controller that stops waits until another leads.
+/// How long a stopping controller waits for its Raft leadership transfer to complete.
 pub const LEADERSHIP_TRANSFER_MAX: Duration = Duration::from_secs(1);
-/// How often the active controller looks for voters that lost their folder.
+/// How often the active controller checks for voters with a replaced directory.
 pub const ADMISSION_LOOK: Duration = Duration::from_secs(1);
-/// How long the other voters may take to confirm an entry, for a new folder to be admitted. It is tried again.
+/// How long each attempt to admit a replaced directory waits for the other voters to acknowledge an entry.
 pub const ADMISSION_MAX: Duration = Duration::from_secs(2);
 
 const _: () = assert!(SNAPSHOT_PART_BYTES < PEER_MESSAGE_BYTES_MAX);

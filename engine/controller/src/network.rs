@@ -1,6 +1,6 @@
-//! Raft's way to the other voters.
+//! Implements openraft's network traits on top of `voters` and the `Peers` transport.
 //!
-//! Path: raft → here → `voters` → `Peers`. Every request ends there within its limit; raft asks again.
+//! Every request has a timeout, and Raft retries failed requests.
 
 use std::future::Future;
 use std::pin::pin;
@@ -25,14 +25,14 @@ use crate::peers::PeerMessage;
 use crate::raft_types::{Quorum, Vote, node_id};
 use crate::voters::Voters;
 
-/// Makes lines to voters. Where they are is in the settings, not in the log.
+/// Creates Raft clients for the other voters. Their addresses come from the configuration, not from the log.
 pub(crate) struct Network(pub(crate) Rc<Voters>);
 
-/// One voter, for one use.
+/// A Raft client for one voter.
 pub(crate) struct Line {
     voters: Rc<Voters>,
     to: BrokerId,
-    /// As what entries, or their absence, are sent.
+    /// The message type for `append_entries` calls, which separates heartbeats from replication.
     entries: PeerMessage,
 }
 
@@ -83,7 +83,7 @@ impl RaftNetworkV2<Quorum> for Line {
         Ok(self.ask(PeerMessage::Vote, &request).await?)
     }
 
-    // The library's default grants blindly.
+    // openraft's default implementation grants every pre-vote without contacting the voter.
     async fn pre_vote(
         &mut self,
         request: VoteRequest<Quorum>,
@@ -108,7 +108,10 @@ impl RaftNetworkV2<Quorum> for Line {
                     (Some(response), _) => return Ok(response),
                     (None, Some(next)) => position = next,
                     (None, None) => {
-                        return Err(Unreachable::from_string("a whole snapshot was not installed").into());
+                        return Err(Unreachable::from_string(
+                            "the peer received the last snapshot chunk but did not install the snapshot",
+                        )
+                        .into());
                     }
                 }
             }

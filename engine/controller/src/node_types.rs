@@ -1,6 +1,4 @@
-//! How a controller node is configured, and what its calls give back.
-//!
-//! Errors are ordered by what the caller does next.
+//! The configuration, results and errors of a controller node.
 
 use std::future::Future;
 use std::io;
@@ -16,38 +14,44 @@ use crate::event::Event;
 use crate::limits::{ENTRIES_KEPT, ENTRIES_PER_SNAPSHOT};
 use crate::store::OpenLogError;
 
-/// A call that raft takes part in. Boxed, so that raft is compiled in this crate alone: an `async fn` is in each that awaits it.
+/// The future of a call into Raft.
+///
+/// Boxing keeps openraft's generic code in this crate. An `async fn` would be compiled again in every crate that awaits
+/// it.
 pub type UnderWay<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// How a controller runs.
+/// The configuration of a controller node.
 #[derive(Clone, Debug)]
 pub struct ControllerConfig {
-    /// `node.id`.
+    /// This node's `node.id`.
     pub node_id: BrokerId,
-    /// All voters, this node among them (`controller.quorum.voters`). A cluster keeps the set it began with.
+    /// All voters, including this node (`controller.quorum.voters`). The set cannot change after the first start.
     pub voters: Vec<BrokerId>,
-    /// `metadata.log.dir`: the log, its snapshots and a lock.
+    /// The directory for the metadata log, its snapshots and a lock file (`metadata.log.dir`).
     pub dir: PathBuf,
-    /// Kafka's cluster id for a new cluster; drawn if `None`. A cluster keeps the one it has.
+    /// The ID for a new cluster, or `None` to generate one. An existing cluster keeps its ID.
     pub cluster_id: Option<String>,
-    /// A follower campaigns after a time drawn from this range (`controller.quorum.election.timeout.ms`).
+    /// The range from which a follower picks its random election timeout (`controller.quorum.election.timeout.ms`).
     pub election_timeout: Range<Duration>,
-    /// Between heartbeats of the raft leader.
+    /// The interval between the Raft leader's heartbeats.
     pub heartbeat_interval: Duration,
-    /// A broker that was not heard for so long is fenced (`broker.session.timeout.ms`).
+    /// The time without a heartbeat after which a broker is fenced (`broker.session.timeout.ms`).
     pub session_timeout: Duration,
-    /// How long `propose` waits; after that the outcome is unknown.
+    /// How long `propose` waits before it reports an unknown outcome.
     pub propose_timeout: Duration,
-    /// Disk space reserved for a segment of the log.
+    /// The disk space that is preallocated for each log segment.
     pub segment_bytes: usize,
-    /// Entries after which a snapshot is made.
+    /// The number of log entries between snapshots.
     pub entries_per_snapshot: u64,
-    /// Entries that stay in log and memory behind a snapshot, for a controller that is a little late.
+    /// The number of entries retained below a snapshot, so that a slightly lagging voter needs no snapshot.
     pub entries_kept: u64,
 }
 
 impl ControllerConfig {
-    /// A quorum of one. Defaults: election 300 to 600 ms, heartbeat 100 ms, session 9 s, proposals 5 s, segments of 8 MiB.
+    /// Returns the configuration for a single-voter quorum.
+    ///
+    /// The defaults are an election timeout of 300 to 600 ms, a 100 ms heartbeat interval, a 9 s session timeout, a 5 s
+    /// proposal timeout and 8 MiB segments.
     #[must_use]
     pub fn new(node_id: BrokerId, dir: PathBuf) -> Self {
         Self {
@@ -66,106 +70,107 @@ impl ControllerConfig {
     }
 }
 
-/// Why a controller does not open.
+/// The reason why a controller failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has the folder.
-    #[error("controller folder {dir} is in use by another process")]
+    /// Another process has locked the metadata directory.
+    #[error("metadata log directory {dir} is in use by another process")]
     InUse {
-        /// The folder.
+        /// The metadata directory.
         dir: PathBuf,
     },
-    /// The disk refused.
-    #[error("controller folder {dir}: {source}")]
+    /// An I/O operation failed.
+    #[error("failed to access metadata log directory {dir}: {source}")]
     Disk {
-        /// The folder.
+        /// The metadata directory.
         dir: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The log cannot be read.
+    /// The metadata log cannot be read.
     #[error(transparent)]
     Log(#[from] OpenLogError),
-    /// The log was purged up to an entry that no readable snapshot reaches.
-    #[error("no readable snapshot reaches entry {purged} of the controller log")]
+    /// No readable snapshot covers the entries that were purged from the log.
+    #[error("no readable snapshot covers the metadata log up to purged entry {purged}")]
     SnapshotMissing {
-        /// Last purged index.
+        /// The last purged index.
         purged: u64,
     },
-    /// The cluster began with other voters.
+    /// The configured voters differ from those in the log.
     #[error(
-        "controller.quorum.voters names the nodes {settings:?}, but the log in {dir} was begun by {log:?}: the voters of a \
-         cluster cannot change yet"
+        "controller.quorum.voters lists nodes {settings:?}, but the metadata log in {dir} was created with \
+             voters {log:?}; changing the voters is not supported"
     )]
     Voters {
-        /// The log's folder.
+        /// The metadata directory.
         dir: PathBuf,
-        /// By the settings.
+        /// The voters in the configuration.
         settings: Vec<u64>,
-        /// By the log.
+        /// The voters in the log.
         log: Vec<u64>,
     },
-    /// A setting is out of range, or raft refused to start.
-    #[error("controller does not start: {reason}")]
+    /// The Raft configuration is invalid, or Raft failed to start.
+    #[error("failed to start the controller: {reason}")]
     Raft {
-        /// What raft said.
+        /// The error message from openraft.
         reason: String,
     },
 }
 
-/// Who leads the log, as one node knows it.
+/// One node's view of the Raft leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
-    /// The leader, if there is one.
+    /// The Raft leader, if it is known.
     pub leader: Option<BrokerId>,
-    /// Raft's term.
+    /// The current Raft term.
     pub term: u64,
-    /// The epoch in which this node is the active controller.
+    /// The controller epoch, if this node is the active controller.
     pub active: Option<ControllerEpoch>,
 }
 
-/// An accepted command.
+/// The result of a command that was committed and accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// Its place in the log.
+    /// The command's index in the metadata log.
     pub index: MetadataIndex,
-    /// What it did.
+    /// The events that the command produced.
     pub events: Vec<Event>,
-    /// Items of a list command that were refused: place in the list, and why.
+    /// The rejected items of a batch command, each with its index in the batch.
     pub refused: Vec<(usize, CommandError)>,
 }
 
-/// Commands that this node proposed and that were committed.
+/// Statistics for the committed commands that this node proposed.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Commits {
-    /// All of them.
+    /// The number of commands.
     pub count: u64,
-    /// From their proposals until they were applied here, added up.
+    /// The total time from proposing the commands to applying them on this node.
     pub took: Duration,
 }
 
-/// Why a command was not accepted.
+/// The reason why a proposal failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Another node is the active controller, or none is; nothing was proposed.
+    /// This node is not the active controller, so the command was not proposed.
     #[error("this node is not the active controller")]
     NotActive {
-        /// The raft leader, if known.
+        /// The Raft leader, if it is known.
         leader: Option<BrokerId>,
     },
-    /// The command may be applied, now or later, or not: ask the image, or repeat what can be repeated.
-    #[error("the outcome of the command is not known")]
+    /// The command may or may not be applied, now or later. The caller can check the image or retry an idempotent
+    /// command.
+    #[error("the outcome of the command is unknown")]
     Unknown,
-    /// It was applied and refused.
+    /// The command was committed but rejected by validation.
     #[error(transparent)]
     Refused(#[from] CommandError),
-    /// The log failed; this node must end.
+    /// The metadata log has failed, and the process must exit.
     #[error("the controller has stopped")]
     Stopped,
 }
 
 impl ProposeError {
-    /// Kafka's error code: NOT_CONTROLLER 41, REQUEST_TIMED_OUT 7, or the refusal's.
+    /// Returns the Kafka error code: `NOT_CONTROLLER` (41), `REQUEST_TIMED_OUT` (7) or the code of the rejection.
     #[must_use]
     pub const fn code(&self) -> i16 {
         match self {

@@ -1,8 +1,7 @@
-//! A snapshot on its way to another controller, in parts that each fit a request.
+//! Splits a snapshot into chunks for transfer to another controller, and reassembles them.
 //!
-//! Path: `network` cuts it → `voting` puts it together and hands it to raft. Pure.
-//!
-//! Invariant: parts come in order, from one leader, of one snapshot; anything else begins again.
+//! Chunks must arrive in order and belong to the same leader and snapshot. Otherwise the transfer restarts. This module
+//! performs no I/O.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,50 +9,50 @@ use crate::limits::SNAPSHOT_PART_BYTES;
 use crate::raft_types::{Vote, byte_string};
 use crate::snapshot::Meta;
 
-/// One part.
+/// One chunk of a snapshot.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SnapshotPart {
-    /// The leader that sends it.
+    /// The vote of the leader that sends the snapshot.
     pub(crate) vote: Vote,
     pub(crate) meta: Meta,
-    /// Bytes before this part.
+    /// The byte offset of this chunk in the snapshot.
     pub(crate) position: usize,
-    /// Bytes of the whole snapshot.
+    /// The size of the whole snapshot in bytes.
     pub(crate) len: usize,
     #[serde(with = "byte_string")]
     pub(crate) bytes: Vec<u8>,
 }
 
 impl SnapshotPart {
-    /// The part of a snapshot that begins at `position`.
+    /// Returns the chunk of `snapshot` that starts at `position`.
     pub(crate) fn cut(vote: Vote, meta: &Meta, snapshot: &[u8], position: usize) -> Self {
         let rest = snapshot.get(position..).unwrap_or_default();
         let bytes = rest.get(..SNAPSHOT_PART_BYTES).unwrap_or(rest).to_vec();
         Self { vote, meta: meta.clone(), position, len: snapshot.len(), bytes }
     }
 
-    /// Where the next one begins; `None` after the last.
+    /// Returns the position of the next chunk, or `None` if this is the last one.
     pub(crate) fn next(&self) -> Option<usize> {
         let end = self.position + self.bytes.len();
         (end < self.len).then_some(end)
     }
 }
 
-/// What has come so far: at most an image, which the limits of the metadata bound.
+/// A partially received snapshot. The metadata limits bound its size.
 #[derive(Default)]
 pub(crate) struct Incoming {
     of: Option<(Vote, Meta)>,
     bytes: Vec<u8>,
 }
 
-/// What a part leads to.
+/// The result of adding a chunk.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Taken {
-    /// More is to come.
+    /// More chunks are expected.
     More,
-    /// This is all of it.
+    /// The snapshot is complete.
     Whole(Vec<u8>),
-    /// It does not continue what is here: from the beginning.
+    /// The chunk does not follow the previous one, so the sender must restart the transfer.
     Disordered,
 }
 
@@ -88,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_put_together_from_its_parts_and_only_in_order() {
+    fn snapshot_is_reassembled_only_from_chunks_in_order() {
         let snapshot: Vec<u8> = (0..SNAPSHOT_PART_BYTES * 2 + 5).map(|at| u8::try_from(at % 251).unwrap()).collect();
         let vote = Vote::new(3, 1);
         let mut incoming = Incoming::default();

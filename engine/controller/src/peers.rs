@@ -1,6 +1,6 @@
-//! The way to the other controllers, as this crate needs it: messages out, one answer each.
+//! The request-response transport between controllers.
 //!
-//! Path: `voters` → `Peers` (the engine's connections) → `Controller::answer_peer` of the other node, and back.
+//! The broker crate implements [`Peers`] and delivers incoming messages to `Controller::handle_peer_message`.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,46 +9,47 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_protocol::ids::BrokerId;
 
-/// What a message between controllers is about. Raft goes on whatever becomes of it.
+/// The type of a message between controllers. Raft tolerates the loss of any message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum PeerMessage {
-    /// Entries of the log, and how far it is committed.
+    /// Replicates log entries and the commit index.
     AppendEntries,
-    /// The same without entries: the leader is there. To be told apart, so that entries do not delay it.
+    /// An `AppendEntries` without entries. It is a separate type so that replication cannot delay it.
     Heartbeat,
-    /// A candidate asks for a vote.
+    /// Requests a vote for a candidate.
     Vote,
-    /// It asks first whether it would get one.
+    /// Checks whether a vote would be granted, before the sender starts an election.
     PreVote,
-    /// Part of a snapshot.
+    /// Carries one chunk of a snapshot.
     InstallSnapshot,
-    /// The leader asks another to lead.
+    /// Asks a voter to take over Raft leadership.
     TransferLeader,
 }
 
-/// A message that was not answered. It may have arrived.
+/// A request that got no response. The peer may still have received it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{reason}")]
 pub struct PeerError {
-    /// Why, for a person.
+    /// A human-readable description of the failure.
     pub reason: String,
 }
 
-/// An answer on its way.
+/// The future response to a peer request.
 pub type PeerAnswer = Pin<Box<dyn Future<Output = Result<Bytes, PeerError>>>>;
 
 /// Connections to the other voters.
 pub trait Peers {
-    /// Sends a message to a voter and waits for its answer, at most `limit`. Messages of different kinds do not wait for each
-    /// other's answers.
+    /// Sends a message to a voter and waits up to `limit` for the response.
+    ///
+    /// Messages of different types must not block each other.
     fn ask(&self, voter: BrokerId, message: PeerMessage, body: Bytes, limit: Duration) -> PeerAnswer;
 }
 
-/// For a quorum of one.
+/// The transport for a single-voter quorum, which fails every request.
 pub struct NoPeers;
 
 impl Peers for NoPeers {
     fn ask(&self, voter: BrokerId, _: PeerMessage, _: Bytes, _: Duration) -> PeerAnswer {
-        Box::pin(async move { Err(PeerError { reason: format!("there is no way to controller {voter}") }) })
+        Box::pin(async move { Err(PeerError { reason: format!("no connection to controller {voter} is configured") }) })
     }
 }

@@ -1,10 +1,11 @@
-//! Which brokers get the replicas of new partitions: Kafka's spread.
+//! Rack-aware replica placement for new partitions, based on the approach of Kafka's `StripedReplicaPlacer`.
 //!
-//! Path: the proposer of CreateTopic and CreatePartitions calls this; its answer is part of the command.
-//! Racks are visited in turn, so leaders go round all brokers and the replicas of a partition lie in different racks as
-//! long as there are racks; brokers without a rack count as one rack. Fenced and stopping brokers get replicas only where the
-//! active ones are too few: they catch up when they are back, and a cluster that misses a broker can create topics. Read replicas get none.
-//! Source: the idea of Kafka's StripedReplicaPlacer. Pure: chance comes in as `seed`.
+//! The proposer of `CreateTopic` or `CreatePartitions` places the replicas and includes the result in the command.
+//! Leaders rotate over all active brokers, and the replicas of a partition go to different racks where possible.
+//! Brokers without a rack count as one rack.
+//!
+//! Fenced and stopping brokers get replicas only if there are too few active brokers, so topics can be created while a
+//! broker is down. Read replicas never get any. Placement is deterministic for a given seed.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +14,12 @@ use sakia_protocol::ids::{BrokerId, TopicId};
 use crate::error::CommandError;
 use crate::image::{BrokerImage, Image};
 
-/// Chooses replicas for `count` partitions with `replication` replicas each, of the brokers in `image`; active ones first.
-/// `first` is the number of the first partition, so that partitions added later continue the round; `seed` is
-/// `seed` of the topic.
+/// Chooses replicas for the requested partitions, preferring active brokers.
+///
+/// Pass the topic's [`seed`], so that partitions added later continue the same rotation.
 ///
 /// # Errors
-/// `InvalidReplicationFactor` if there are fewer brokers than replicas, or no active one.
+/// [`CommandError::InvalidReplicationFactor`] if there are fewer brokers than replicas, or no broker is active.
 pub fn place(image: &Image, wanted: Wanted, seed: u64) -> Result<Vec<Vec<BrokerId>>, CommandError> {
     let active = alternate_racks(image, seed, BrokerImage::is_active);
     let others = alternate_racks(image, seed, |broker| !broker.is_active());
@@ -38,28 +39,28 @@ pub fn place(image: &Image, wanted: Wanted, seed: u64) -> Result<Vec<Vec<BrokerI
     Ok(turns.map(place_one).collect())
 }
 
-/// The seed for a topic's partitions: of its (random) id, so that partitions added later continue the round.
+/// Derives a placement seed from the topic's random ID.
 #[must_use]
 pub fn seed(topic_id: &TopicId) -> u64 {
-    let (first, _) = topic_id.as_bytes().split_first_chunk().expect("16 bytes are more than 8");
+    let (first, _) = topic_id.as_bytes().split_first_chunk().expect("a topic ID has 16 bytes");
     u64::from_be_bytes(*first)
 }
 
-/// What to place.
+/// The partitions that need replicas.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
-    /// Number of the first new partition.
+    /// The index of the first new partition.
     pub first: usize,
-    /// How many partitions.
+    /// The number of new partitions.
     pub count: usize,
-    /// Replicas of each.
+    /// The replication factor.
     pub replication: usize,
 }
 
 /// A broker and its rack.
 type Place = (BrokerId, String);
 
-/// Brokers of one standing, one of each rack in turn. Racks and brokers start at a place drawn from the seed.
+/// Returns the matching brokers interleaved by rack. The seed determines the first broker of each rack.
 fn alternate_racks(image: &Image, seed: u64, is_wanted: impl Fn(&BrokerImage) -> bool) -> Vec<Place> {
     let mut racks: BTreeMap<String, Vec<BrokerId>> = BTreeMap::new();
     let may_hold = |broker: &BrokerImage| !broker.is_read_replica() && is_wanted(broker);
@@ -75,15 +76,17 @@ fn alternate_racks(image: &Image, seed: u64, is_wanted: impl Fn(&BrokerImage) ->
     (0..longest).flat_map(of_turn).collect()
 }
 
-/// Leader at `start + number`; then, going on from a place that shifts once per whole round, first brokers in racks not
-/// used yet, then the others.
+/// Chooses the replicas of partition `number`.
+///
+/// The leader is at position `start + number`. Followers are searched from a position that shifts after each full
+/// rotation, and the least used racks come first.
 fn replicas(order: &[Place], start: usize, number: usize, replication: usize) -> Vec<BrokerId> {
     let live = order.len();
     let leader = (start + number) % live;
     let shift = number / live;
     let followers = (0..live - 1).map(|step| (leader + 1 + (shift + step) % (live - 1)) % live);
     let mut candidates: Vec<&Place> = followers.filter_map(|place| order.get(place)).collect();
-    let mut chosen = vec![order.get(leader).expect("taken modulo the number of brokers")];
+    let mut chosen = vec![order.get(leader).expect("the index is reduced modulo the broker count")];
     while chosen.len() < replication {
         let used = |rack: &String| chosen.iter().filter(|(_, other)| other == rack).count();
         let best = (0..candidates.len()).min_by_key(|&at| candidates.get(at).map(|(_, rack)| used(rack)));
@@ -93,8 +96,8 @@ fn replicas(order: &[Place], start: usize, number: usize, replication: usize) ->
 }
 
 fn remainder(seed: u64, divisor: usize) -> usize {
-    let divisor = u64::try_from(divisor.max(1)).expect("a count of brokers");
-    usize::try_from(seed % divisor).expect("below a usize")
+    let divisor = u64::try_from(divisor.max(1)).expect("the broker count fits in u64");
+    usize::try_from(seed % divisor).expect("the remainder is less than a usize")
 }
 
 #[cfg(test)]
@@ -129,7 +132,7 @@ mod tests {
         Wanted { first: 0, count, replication }
     }
 
-    /// How often each broker is named, least and most.
+    /// Returns the minimum and maximum number of occurrences of any broker.
     fn spread(named: impl Iterator<Item = BrokerId>) -> (usize, usize) {
         let mut counts: BTreeMap<BrokerId, usize> = BTreeMap::new();
         for broker in named {
@@ -139,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn leaders_go_round_all_brokers_and_followers_are_spread() {
+    fn leaders_and_followers_are_spread_evenly() {
         let image = image(&[None; 5]);
         for seed in 0..50 {
             let placed = place(&image, wanted(20, 3), seed).unwrap();
@@ -150,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_lie_in_different_racks_first() {
+    fn replicas_are_placed_in_different_racks() {
         let image = image(&[Some("a"), Some("a"), Some("b"), Some("b"), Some("c")]);
         let rack = |broker: &BrokerId| image.brokers[broker].rack.clone();
         for seed in 0..50 {
@@ -174,7 +177,7 @@ mod tests {
         let image = image(&[Some("a"), Some("fenced"), Some("b"), Some("fenced")]);
         let is_fenced = |broker: &BrokerId| [2, 4].contains(&broker.get());
         let placed = place(&image, wanted(9, 2), 3).unwrap();
-        assert!(!placed.iter().flatten().any(is_fenced), "two are active");
+        assert!(!placed.iter().flatten().any(is_fenced), "two active brokers are enough");
         let placed = place(&image, wanted(9, 3), 3).unwrap();
         assert!(placed.iter().all(|replicas| is_fenced(&replicas[2]) && !replicas[..2].iter().any(is_fenced)));
         let (least, most) = spread(placed.iter().map(|replicas| replicas[2]));
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn read_replicas_get_nothing_and_do_not_count() {
+    fn read_replicas_are_excluded_from_placement() {
         let mut image = image(&[Some("a"), Some("b"), Some("c")]);
         let feature = (READ_REPLICA_FEATURE.to_owned(), FeatureRange { min: 1, max: 1 });
         image.brokers.get_mut(&BrokerId::new(3)).unwrap().features.extend([feature]);
@@ -194,13 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn without_an_active_broker_nothing_is_placed() {
+    fn placement_fails_without_active_broker() {
         let refused = place(&image(&[Some("fenced"); 2]), wanted(1, 1), 3);
         assert_eq!(refused, Err(CommandError::InvalidReplicationFactor { known: 0 }));
     }
 
     #[test]
-    fn partitions_added_later_continue_the_round() {
+    fn added_partitions_continue_rotation() {
         let image = image(&[None; 4]);
         let all = place(&image, wanted(9, 2), 11).unwrap();
         let later = place(&image, Wanted { first: 4, count: 5, replication: 2 }, 11).unwrap();

@@ -1,7 +1,7 @@
-//! The raft library's parameters: what an entry carries, who the nodes are, which runtime.
+//! The openraft type configuration.
 //!
-//! A term has one leader at most (`leader_id_std`). Entries carry a `Proposal` as opaque bytes, so that a log entry reads
-//! the same whatever the library's envelope looks like.
+//! Each term has at most one leader (`leader_id_std`). Entries carry a `Proposal` as opaque bytes, so the command
+//! format does not depend on openraft's serialization.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ use crate::error::CommandError;
 use crate::runtime::ShardRuntime;
 
 openraft::declare_raft_types!(
-    /// All parameters together.
+    /// The openraft type parameters of the controller quorum.
     pub Quorum:
         D = ProposalBytes,
         R = Outcome,
@@ -28,7 +28,7 @@ openraft::declare_raft_types!(
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProposalBytes(#[serde(with = "byte_string")] pub Vec<u8>);
 
-/// Bytes as one value, not as a list of numbers.
+/// Serializes bytes as a byte string instead of a sequence of integers.
 pub(crate) mod byte_string {
     use std::fmt;
 
@@ -66,32 +66,33 @@ impl fmt::Display for ProposalBytes {
     }
 }
 
-/// What applying an entry gave; `None` for entries of raft itself. It goes to the task that proposed, on this node, and
-/// is never serialized (the library asks for the traits).
+/// The result of applying an entry, which is passed to the proposing task on this node.
+///
+/// It is never serialized, but openraft requires the serde traits.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Outcome {
-    /// What the command did.
+    /// The result of the command, or `None` for Raft's internal entries.
     #[serde(skip)]
     pub result: Option<Result<Decision, CommandError>>,
 }
 
-/// A committed leader, which is a term.
+/// The ID of a committed leader, which is its term.
 pub type Term = openraft::type_config::alias::CommittedLeaderIdOf<Quorum>;
-/// Position of an entry: term and index.
+/// The term and index of a log entry.
 pub type LogId = openraft::type_config::alias::LogIdOf<Quorum>;
-/// A vote.
+/// A node's persistent Raft vote.
 pub type Vote = openraft::type_config::alias::VoteOf<Quorum>;
-/// A log entry.
+/// A Raft log entry.
 pub type Entry = openraft::type_config::alias::EntryOf<Quorum>;
-/// Voters with the entry that made them so.
+/// The set of voters, with the ID of the log entry that defined it.
 pub type Membership = openraft::type_config::alias::StoredMembershipOf<Quorum>;
 
-/// Raft's number of a node.
+/// Converts a node ID to a Raft node ID.
 pub(crate) fn raft_id(node: BrokerId) -> u64 {
     u64::try_from(node.get()).expect("node ids are not negative")
 }
 
-/// The node with raft's number.
+/// Converts a Raft node ID to a node ID.
 pub(crate) fn node_id(raft_id: u64) -> BrokerId {
-    BrokerId::new(i32::try_from(raft_id).expect("raft's numbers are made from node ids"))
+    BrokerId::new(i32::try_from(raft_id).expect("Raft node IDs are derived from node IDs"))
 }

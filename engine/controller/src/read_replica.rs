@@ -1,7 +1,7 @@
-//! Read replicas: brokers that hold copies for consumers of their zone and are assigned to no partition.
+//! Identifies read replicas, which are brokers that serve consumers in their zone without being assigned any partition.
 //!
-//! Path: a broker's setting → a feature of its registration → here. The controller gives such a broker no replica (`placement`, `apply`),
-//! so it is in no ISR and leads nothing; leaders and the metadata of clients know it by the same. Pure.
+//! A broker declares this role as a feature in its registration. The controller never assigns it a replica, so it is
+//! never in an ISR and never leads.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,16 @@ use sakia_protocol::ids::BrokerId;
 
 use crate::image::{BrokerImage, FeatureRange, Image};
 
-/// Name of the feature.
+/// The feature that marks a broker's registration as a read replica.
 pub const READ_REPLICA_FEATURE: &str = "sakia.read.replica";
 
-/// Whether these are the features of a read replica.
+/// Returns whether the features mark a read replica.
 pub(crate) fn is_read_replica(features: &BTreeMap<String, FeatureRange>) -> bool {
     features.contains_key(READ_REPLICA_FEATURE)
 }
 
 impl BrokerImage {
-    /// Whether it is assigned to no partition, ever.
+    /// Returns whether the broker is a read replica, which is never assigned partitions.
     #[must_use]
     pub fn is_read_replica(&self) -> bool {
         is_read_replica(&self.features)
@@ -26,7 +26,7 @@ impl BrokerImage {
 }
 
 impl Image {
-    /// Read replicas that serve, in order of id.
+    /// Returns the active read replicas, ordered by ID.
     pub fn read_replicas(&self) -> impl Iterator<Item = BrokerId> {
         let active = self.brokers.iter().filter(|(_, broker)| broker.is_active() && broker.is_read_replica());
         active.map(|(id, _)| *id)

@@ -1,4 +1,4 @@
-//! The last events, for brokers that follow the log. Pure.
+//! A cache of recent metadata events for brokers that follow the log.
 
 use std::collections::VecDeque;
 
@@ -7,24 +7,24 @@ use sakia_protocol::ids::MetadataIndex;
 use crate::event::Event;
 use crate::limits::RECENT_EVENTS_MAX;
 
-/// A bounded row of events. All events of an index are in it or none.
+/// A bounded queue of events. The events of one log entry are added and evicted together.
 #[derive(Debug)]
 pub(crate) struct RecentEvents {
-    /// All events above this index are here.
+    /// The queue contains every event after this index.
     after: MetadataIndex,
     events: VecDeque<(MetadataIndex, Event)>,
 }
 
 impl RecentEvents {
-    /// Nothing yet; what comes stands above `after`.
+    /// Creates an empty queue for the events after index `after`.
     pub(crate) const fn new(after: MetadataIndex) -> Self {
         Self { after, events: VecDeque::new() }
     }
 
-    /// Adds the events of one entry, all of them.
+    /// Adds all events of one log entry, and evicts the oldest entries if the queue is full.
     pub(crate) fn add(&mut self, index: MetadataIndex, events: Vec<Event>) {
         let last = self.events.back().map_or(self.after, |(last, _)| *last);
-        assert!(index > last || events.is_empty(), "events of {index} behind those of {last}");
+        assert!(index > last || events.is_empty(), "events for index {index} added after index {last}");
         self.events.extend(events.into_iter().map(|event| (index, event)));
         while self.events.len() > RECENT_EVENTS_MAX
             && let Some(&(oldest, _)) = self.events.front()
@@ -36,7 +36,7 @@ impl RecentEvents {
         }
     }
 
-    /// All events above `index`; `None` if some of them are gone.
+    /// Returns all events after `index`, or `None` if some have been evicted.
     pub(crate) fn after(&self, index: MetadataIndex) -> Option<Vec<(MetadataIndex, Event)>> {
         if index < self.after {
             return None;
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_kept_whole_or_not_at_all() {
+    fn events_of_one_entry_are_evicted_together() {
         let mut recent = RecentEvents::new(MetadataIndex::new(5));
         recent.add(MetadataIndex::new(6), some(3));
         recent.add(MetadataIndex::new(7), some(RECENT_EVENTS_MAX - 2));
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_larger_than_the_bound_is_passed_over_by_the_image() {
+    fn oversized_entry_is_not_cached() {
         let mut recent = RecentEvents::new(MetadataIndex::ZERO);
         recent.add(MetadataIndex::new(1), some(RECENT_EVENTS_MAX + 1));
         assert_eq!(recent.after(MetadataIndex::ZERO), None);

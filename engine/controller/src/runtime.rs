@@ -1,7 +1,7 @@
-//! openraft's runtime over our executor: its tasks, timers, clock and chance are those of the shard it runs on.
+//! Implements openraft's `AsyncRuntime` with the tasks, timers, clock and randomness of the current shard.
 //!
-//! Queues, one-shots and locks are tokio's, which need no tokio runtime; `watch` is our own. All of it stays on one shard (openraft's `single-threaded`), so
-//! nothing here is sent between threads, and a simulated controller replays from a seed.
+//! Channels and locks come from `tokio::sync`, which needs no Tokio runtime, except for `watch`. Everything stays on
+//! one shard (openraft's `single-threaded` feature), so a simulated controller is reproducible from its seed.
 
 use std::fmt;
 use std::future::Future;
@@ -16,11 +16,11 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::watch;
 
-/// The runtime parameter of the raft types.
+/// The openraft runtime that runs on the current shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardRuntime;
 
-/// A point of the shard's monotonic clock, moved far from zero so that openraft may look back from it.
+/// An instant of the shard's monotonic clock, offset from zero so that openraft can subtract durations from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardInstant(Duration);
 
@@ -75,23 +75,23 @@ impl Sub for ShardInstant {
     }
 }
 
-/// A task that goes on when its handle is dropped, as openraft expects.
+/// A task handle that detaches the task when it is dropped, as openraft expects.
 pub struct Joined<T>(Option<Task<T>>);
 
-/// Never happens: a panic of a task ends the process.
+/// A join error. It is never produced, because a task panic aborts the process.
 #[derive(Debug)]
 pub struct NeverJoined;
 
 impl fmt::Display for NeverJoined {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("task did not end")
+        f.write_str("failed to join task")
     }
 }
 
 impl<T> Future for Joined<T> {
     type Output = Result<T, NeverJoined>;
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let task = self.0.as_mut().expect("taken by drop only");
+        let task = self.0.as_mut().expect("the task is only taken on drop");
         Pin::new(task).poll(cx).map(Ok)
     }
 }
@@ -104,7 +104,7 @@ impl<T> Drop for Joined<T> {
     }
 }
 
-/// A future with a deadline; the future wins when both are ready.
+/// A future with a deadline. If both are ready, the future's output is returned.
 pub struct Deadline<F> {
     future: Pin<Box<F>>,
     sleep: Pin<Box<sakia_io::Sleep>>,
@@ -120,7 +120,7 @@ impl<F: Future> Future for Deadline<F> {
     }
 }
 
-/// The shard's random numbers.
+/// The shard's random number generator.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardRandom;
 
@@ -192,20 +192,20 @@ impl rt::AsyncRuntime for ShardRuntime {
     where
         F: Future<Output = T>,
     {
-        unreachable!("a shard never blocks; openraft calls this in its own tests only")
+        unreachable!("openraft calls block_on only in its own tests")
     }
 }
 
-/// Bounded queues.
+/// The bounded MPSC channel implementation for openraft.
 pub struct Mailboxes;
 
-/// Sending half.
+/// The sending half of an MPSC channel.
 pub struct MailboxSender<T>(mpsc::Sender<T>);
 
-/// Receiving half.
+/// The receiving half of an MPSC channel.
 pub struct MailboxReceiver<T>(mpsc::Receiver<T>);
 
-/// Sending half that does not keep the queue open.
+/// An MPSC sender that does not keep the channel open.
 pub struct WeakMailboxSender<T>(mpsc::WeakSender<T>);
 
 impl<T> Clone for MailboxSender<T> {
@@ -258,13 +258,13 @@ impl<T> rt::MpscWeakSender<Mailboxes, T> for WeakMailboxSender<T> {
     }
 }
 
-/// Values with a last state.
+/// The watch channel implementation for openraft.
 pub struct Watches;
 
-/// Writing half.
+/// The sending half of a watch channel.
 pub struct WatchSender<T>(watch::Sender<T>);
 
-/// Reading half.
+/// The receiving half of a watch channel.
 pub struct WatchReceiver<T>(watch::Receiver<T>);
 
 impl<T> Clone for WatchSender<T> {
@@ -318,10 +318,10 @@ impl<T> rt::WatchReceiver<Watches, T> for WatchReceiver<T> {
     }
 }
 
-/// Channels for one value.
+/// The oneshot channel implementation for openraft.
 pub struct Oneshots;
 
-/// Sending half.
+/// The sending half of a oneshot channel.
 pub struct OneshotSender<T>(oneshot::Sender<T>);
 
 impl rt::Oneshot for Oneshots {
@@ -341,7 +341,7 @@ impl<T> rt::OneshotSender<T> for OneshotSender<T> {
     }
 }
 
-/// A lock held across waits.
+/// A mutex that can be held across `.await` points.
 pub struct ShardMutex<T>(tokio::sync::Mutex<T>);
 
 impl<T: 'static> rt::Mutex<T> for ShardMutex<T> {

@@ -1,10 +1,13 @@
-//! Who is alive: heartbeats of brokers on the active controller, never in the log.
+//! Tracks broker liveness from heartbeats. Sessions exist only in the active controller's memory.
 //!
-//! Path: a broker's heartbeat comes in, `decide_heartbeat` says what to propose and what to answer; a check every so often
-//! asks `expired` whom to fence. A new controller knows no heartbeats and gives every broker a full session; a controller
-//! that was itself paused forgives what it could not hear. No safety depends on any of this: a broker fenced too early
-//! loses its leaderships cleanly, one fenced too late acknowledges nothing that its ISR does not have.
-//! Times are durations since the start of the shard's clock. Pure.
+//! `decide_heartbeat` determines the proposal and response for a heartbeat, and a periodic check calls `expired` to
+//! find brokers to fence. A new controller gives every broker a full session, and a controller that was paused extends
+//! all sessions by the length of the pause.
+//!
+//! Safety does not depend on timing. A broker that is fenced too early loses its leaderships cleanly, and one that is
+//! fenced too late acknowledges only records that its ISR has.
+//!
+//! Times are durations since the start of the shard's clock. This module performs no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,42 +18,42 @@ use crate::command::{Command, ControlledShutdown, FenceBroker, UnfenceBroker};
 use crate::error::CommandError;
 use crate::image::{BrokerImage, Image, PartitionImage, Standing};
 
-/// What a broker says of itself, every so often.
+/// A periodic heartbeat from a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// The sender.
+    /// The broker that sent the heartbeat.
     pub broker: BrokerId,
-    /// Its epoch.
+    /// The sender's broker epoch.
     pub broker_epoch: BrokerEpoch,
-    /// Up to where it has taken over the log.
+    /// The last metadata index that the broker has applied.
     pub applied: MetadataIndex,
-    /// What it wants.
+    /// The state that the broker requests.
     pub wish: Wish,
 }
 
-/// What a broker wants to be.
+/// The state that a broker requests in its heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
-    /// Not ready, or not willing, to serve.
+    /// The broker is not ready to serve.
     Fenced,
-    /// To serve.
+    /// The broker is ready to serve.
     Active,
-    /// To stop.
+    /// The broker requests a controlled shutdown.
     Stopped,
 }
 
-/// The answer to a heartbeat.
+/// The controller's response to a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeartbeatAnswer {
-    /// Whether it has taken over its own registration.
+    /// Whether the broker has applied the metadata log up to its own registration.
     pub is_caught_up: bool,
-    /// Whether it is fenced now.
+    /// Whether the broker is fenced.
     pub is_fenced: bool,
-    /// Whether it may stop now: it leads nothing, and the others know.
+    /// Whether the broker may stop, because its leaderships have moved and the other brokers know it.
     pub should_shut_down: bool,
 }
 
-/// Heartbeats heard since this controller became active.
+/// The broker sessions that this controller has tracked since it became active.
 #[derive(Debug)]
 pub struct Sessions {
     timeout: Duration,
@@ -61,34 +64,34 @@ pub struct Sessions {
 #[derive(Clone, Copy, Debug)]
 struct Session {
     broker_epoch: BrokerEpoch,
-    /// `None`: it has said good-bye.
+    /// The time of the last heartbeat, or `None` if the broker has shut down.
     last: Option<Duration>,
     applied: MetadataIndex,
-    /// Since which index it is about to stop.
+    /// The metadata index at which the broker was first seen in controlled shutdown.
     stopping: Option<MetadataIndex>,
 }
 
 impl Sessions {
-    /// A new controller: every registered broker has a full session from `now`.
+    /// Creates the sessions of a newly active controller, in which every broker has a full session from `now`.
     #[must_use]
     pub const fn new(timeout: Duration, now: Duration) -> Self {
         Self { timeout, began: now, heard: BTreeMap::new() }
     }
 
-    /// Notes a heartbeat, or a registration, of a broker epoch that is in the image.
+    /// Renews a session after a heartbeat or registration. The broker epoch must be in the image.
     pub fn hear(&mut self, broker: BrokerId, broker_epoch: BrokerEpoch, applied: MetadataIndex, now: Duration) {
         let known = self.heard.get(&broker).filter(|session| session.broker_epoch == broker_epoch);
         let stopping = known.and_then(|session| session.stopping);
         self.heard.insert(broker, Session { broker_epoch, last: Some(now), applied, stopping });
     }
 
-    /// Notes that a broker has stopped: its session ends at once, so that it can register again.
+    /// Ends the session of a broker that has stopped, so that it can register again immediately.
     pub fn end(&mut self, broker: BrokerId, broker_epoch: BrokerEpoch) {
         let applied = MetadataIndex::ZERO;
         self.heard.insert(broker, Session { broker_epoch, last: None, applied, stopping: None });
     }
 
-    /// Whether the process with this epoch may still be there.
+    /// Returns whether the process with this broker epoch has an unexpired session.
     #[must_use]
     pub fn is_alive(&self, broker: BrokerId, broker_epoch: BrokerEpoch, now: Duration) -> bool {
         let last = match self.heard.get(&broker).filter(|session| session.broker_epoch == broker_epoch) {
@@ -98,14 +101,14 @@ impl Sessions {
         last.is_some_and(|last| now.saturating_sub(last) < self.timeout)
     }
 
-    /// Up to where a broker said to have taken over the log.
+    /// Returns the last metadata index that the broker reported as applied.
     #[must_use]
     pub fn applied(&self, broker: BrokerId, broker_epoch: BrokerEpoch) -> Option<MetadataIndex> {
         let heard = self.heard.get(&broker).filter(|session| session.broker_epoch == broker_epoch);
         heard.map(|session| session.applied)
     }
 
-    /// Brokers to fence now, by id.
+    /// Returns a fencing command for each unfenced broker whose session has expired, ordered by ID.
     #[must_use]
     pub fn expired(&self, image: &Image, now: Duration) -> Vec<FenceBroker> {
         let serving = image.brokers.iter().filter(|(_, broker)| !broker.is_fenced());
@@ -113,7 +116,7 @@ impl Sessions {
         late.map(|(&broker, found)| FenceBroker { broker, broker_epoch: found.epoch }).collect()
     }
 
-    /// Gives everybody the time in which this controller itself did not run.
+    /// Extends every session by the time for which this controller was paused.
     pub fn forgive(&mut self, pause: Duration) {
         self.began = self.began.saturating_add(pause);
         for session in self.heard.values_mut() {
@@ -121,18 +124,20 @@ impl Sessions {
         }
     }
 
-    /// Forgets brokers that are no longer registered.
+    /// Removes the sessions of brokers that are no longer registered.
     pub fn retain_registered(&mut self, image: &Image) {
         self.heard.retain(|broker, session| image.broker_at(*broker, session.broker_epoch).is_some());
     }
 
-    /// Since when a broker is about to stop; `now` is noted at the first call.
+    /// Returns the index at which the broker's controlled shutdown was first seen. The first call records `now`.
     fn stopping_since(&mut self, broker: BrokerId, now: MetadataIndex) -> MetadataIndex {
         self.heard.get_mut(&broker).map_or(now, |session| *session.stopping.get_or_insert(now))
     }
 
-    /// Whether every other active broker has taken over `index`. One whose session has ended must be fenced first: it may
-    /// lead what the one that stops gave away, and then nobody else holds that. Read replicas lead nothing, and hold nobody up.
+    /// Returns whether every other active broker, except read replicas, has applied `index`.
+    ///
+    /// A broker with an expired session blocks the shutdown until it is fenced. It may have taken over partitions from
+    /// the stopping broker, which would then be their only live replica.
     fn others_passed(&self, image: &Image, broker: BrokerId, index: MetadataIndex) -> bool {
         let may_lead = |other: &BrokerImage| other.is_active() && !other.is_read_replica();
         let mut others = image.brokers.iter().filter(|(id, other)| **id != broker && may_lead(other));
@@ -140,21 +145,21 @@ impl Sessions {
     }
 }
 
-/// What a heartbeat leads to.
+/// The action to take for a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Answer at once.
+    /// Respond immediately.
     Answer(HeartbeatAnswer),
-    /// Propose this, then answer from the image after it.
+    /// Propose the command, then respond from the updated image.
     Propose(Command),
-    /// Propose this, end the session and tell the broker to stop.
+    /// Propose the command, end the session and allow the broker to shut down.
     Stop(Command),
 }
 
-/// Notes the heartbeat and decides what follows.
+/// Renews the broker's session and decides how to handle the heartbeat.
 ///
 /// # Errors
-/// `StaleBrokerEpoch` for a process that was replaced or never registered.
+/// [`CommandError::StaleBrokerEpoch`] if the sender has been replaced by another process or is not registered.
 pub fn decide_heartbeat(
     sessions: &mut Sessions,
     image: &Image,
@@ -173,7 +178,7 @@ pub fn decide_heartbeat(
         (Wish::Stopped, Standing::Active) => Step::Propose(ControlledShutdown { broker, broker_epoch }.into()),
         (Wish::Stopped, Standing::ShuttingDown) => {
             let since = sessions.stopping_since(broker, image.index);
-            // Where a run is open the fence itself moves the leadership (R15).
+            // Partitions with an unsealed WAL epoch move only when the broker is fenced, so they do not count (R15).
             let moves = |partition: &PartitionImage| partition.binding_run().is_none();
             let leads = image.partitions().any(|(_, found)| found.leader == Some(broker) && moves(found));
             if !leads && sessions.others_passed(image, broker, since) {
@@ -190,7 +195,7 @@ pub fn decide_heartbeat(
     })
 }
 
-/// The answer to a heartbeat as things stand.
+/// Builds a heartbeat response from the current image.
 #[must_use]
 pub fn answer(image: &Image, heartbeat: &Heartbeat) -> HeartbeatAnswer {
     let found = image.broker_at(heartbeat.broker, heartbeat.broker_epoch);
@@ -220,7 +225,7 @@ mod tests {
         Duration::from_secs(count)
     }
 
-    /// Brokers 1 and 2, registered at index 1 and 2.
+    /// Returns an image with brokers 1 and 2, registered at indexes 1 and 2.
     fn image(standings: [Standing; 2]) -> Image {
         let mut image = Image::default();
         for (number, standing) in (1..).zip(standings) {
@@ -246,12 +251,12 @@ mod tests {
     }
 
     #[test]
-    fn a_new_controller_gives_everybody_a_full_session() {
+    fn new_controller_gives_every_broker_a_full_session() {
         let image = image([Standing::Active, Standing::Fenced]);
         let sessions = Sessions::new(TIMEOUT, seconds(100));
         assert_eq!(sessions.expired(&image, seconds(102)), []);
         let late = sessions.expired(&image, seconds(103));
-        assert_eq!(late.len(), 1, "the fenced one is not fenced again");
+        assert_eq!(late.len(), 1, "a fenced broker is not fenced again");
         assert_eq!(late[0].broker, BrokerId::new(1));
     }
 
@@ -266,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_in_which_the_controller_stood_still_is_forgiven() {
+    fn controller_pause_extends_sessions() {
         let image = image([Standing::Active, Standing::Active]);
         let mut sessions = Sessions::new(TIMEOUT, seconds(0));
         sessions.hear(BrokerId::new(1), BrokerEpoch::new(1), MetadataIndex::ZERO, seconds(2));
@@ -276,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_is_unfenced_when_it_has_taken_over_its_own_registration() {
+    fn broker_is_unfenced_after_applying_its_registration() {
         let image = image([Standing::Fenced, Standing::Fenced]);
         let mut sessions = Sessions::new(TIMEOUT, seconds(0));
         let step = decide_heartbeat(&mut sessions, &image, &heartbeat(2, 1, Wish::Active), seconds(1)).unwrap();
@@ -287,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_process_is_told_so() {
+    fn heartbeat_with_stale_broker_epoch_is_rejected() {
         let image = image([Standing::Active, Standing::Active]);
         let mut sessions = Sessions::new(TIMEOUT, seconds(0));
         let old = Heartbeat { broker_epoch: BrokerEpoch::ZERO, ..heartbeat(1, 5, Wish::Active) };
@@ -296,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stopping_broker_waits_until_the_others_know() {
+    fn shutdown_waits_until_other_brokers_catch_up() {
         let mut sessions = Sessions::new(TIMEOUT, seconds(0));
         let active = image([Standing::Active, Standing::Active]);
         let stop = heartbeat(1, 9, Wish::Stopped);
@@ -308,7 +313,7 @@ mod tests {
             let step = decide_heartbeat(sessions, &stopping, &stop, seconds(1)).unwrap();
             matches!(step, Step::Answer(answer) if !answer.should_shut_down)
         };
-        assert!(waiting(&mut sessions), "nothing was heard of broker 2");
+        assert!(waiting(&mut sessions), "broker 2 has not sent a heartbeat");
         sessions.hear(BrokerId::new(2), BrokerEpoch::new(2), MetadataIndex::new(9), seconds(1));
         assert!(waiting(&mut sessions), "broker 2 is behind");
         sessions.hear(BrokerId::new(2), BrokerEpoch::new(2), MetadataIndex::new(10), seconds(1));

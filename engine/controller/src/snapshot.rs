@@ -1,11 +1,11 @@
-//! Snapshots of the image on disk: written whole, the last two kept.
+//! Stores snapshots of the metadata image on disk and retains the latest two.
 //!
 //! ```text
 //! snapshot-<index, 20 digits>
 //! magic "SKSN" · format version u16 = 1 · meta length u32 · meta (CBOR: log id, membership) · image · crc32c u32
 //! ```
-//! A file is written beside, synced, renamed and its folder synced, so a file with this name is whole; a bad checksum is
-//! damage, and the one before it is taken if the log still reaches back to it.
+//! A snapshot is written to a temporary file, synced and renamed, and then the directory is synced. A checksum mismatch
+//! therefore means corruption. The previous snapshot is then used, provided that the log still continues from it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,16 +21,16 @@ const MAGIC: [u8; 4] = *b"SKSN";
 const FORMAT: u16 = 1;
 const PREFIX: &str = "snapshot-";
 
-/// Up to where a snapshot reaches, and who voted then.
+/// A snapshot's last log ID and the voters at that point.
 pub(crate) type Meta = openraft::type_config::alias::SnapshotMetaOf<crate::raft_types::Quorum>;
 
-/// The bytes of a snapshot file.
+/// Encodes a snapshot file.
 pub(crate) fn encode(meta: &Meta, image: &Image) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     FORMAT.put(&mut out);
     let mut meta_bytes = Vec::new();
-    ciborium::into_writer(meta, &mut meta_bytes).expect("snapshot meta is serializable and memory takes it");
-    u32::try_from(meta_bytes.len()).expect("a membership is small").put(&mut out);
+    ciborium::into_writer(meta, &mut meta_bytes).expect("serializing snapshot metadata to a Vec cannot fail");
+    u32::try_from(meta_bytes.len()).expect("snapshot metadata is smaller than 4 GiB").put(&mut out);
     out.extend_from_slice(&meta_bytes);
     out.extend_from_slice(&image.encode());
     let crc = crc32c::crc32c(&out);
@@ -38,7 +38,7 @@ pub(crate) fn encode(meta: &Meta, image: &Image) -> Vec<u8> {
     out
 }
 
-/// Reads the bytes of `encode`.
+/// Decodes the output of [`encode`].
 pub(crate) fn decode(bytes: &[u8]) -> Result<(Meta, Image), WireError> {
     let (head, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("snapshot"))?;
     let (found, expected) = (crc32c::crc32c(head), u32::from_be_bytes(*crc));
@@ -54,7 +54,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(Meta, Image), WireError> {
     Ok((meta, Image::decode(input.remaining())?))
 }
 
-/// Names of the snapshots in a folder, oldest first.
+/// Returns the file names of the snapshots in `dir`, oldest first.
 async fn names(folder: &Path) -> io::Result<Vec<String>> {
     let listed = fs::list_dir(folder).await?;
     Ok(listed.into_iter().map(|entry| entry.name).filter(|name| is_snapshot(name)).collect())
@@ -64,7 +64,9 @@ fn is_snapshot(name: &str) -> bool {
     name.strip_prefix(PREFIX).is_some_and(|index| index.parse::<u64>().is_ok())
 }
 
-/// Removes what processes were writing when they died: the next snapshot has another name. Called before one is written.
+/// Removes temporary snapshot files left by a crash, which later snapshots would not overwrite.
+///
+/// This must be called before any snapshot is written.
 pub(crate) async fn remove_unfinished(folder: &Path) -> io::Result<()> {
     let is_unfinished = |name: &String| name.strip_suffix(fs::NEW_ENDING).is_some_and(is_snapshot);
     for name in fs::list_dir(folder).await?.into_iter().map(|entry| entry.name).filter(is_unfinished) {
@@ -73,7 +75,7 @@ pub(crate) async fn remove_unfinished(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a snapshot that reaches up to `last`, then removes all but the newest.
+/// Writes a snapshot that covers the log up to `last`, then removes all but the newest `SNAPSHOTS_KEPT`.
 pub(crate) async fn save(folder: &Path, last: Option<LogId>, bytes: Vec<u8>) -> io::Result<()> {
     let index = last.map_or(0, |id| id.index);
     fs::replace_file(&folder.join(format!("{PREFIX}{index:020}")), bytes).await?;
@@ -82,20 +84,20 @@ pub(crate) async fn save(folder: &Path, last: Option<LogId>, bytes: Vec<u8>) -> 
     for name in names.iter().take(surplus) {
         match fs::remove_file(&folder.join(name)).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {} // one that was built here and one of the leader may be saved at the same time
+            _ => {} // A concurrent save of a snapshot from the leader may have removed the file.
         }
     }
     Ok(())
 }
 
-/// A snapshot as read from disk.
+/// A snapshot that was loaded from disk.
 pub(crate) struct Loaded {
     pub(crate) meta: Meta,
     pub(crate) image: Image,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// The newest snapshot that can be read. One that cannot is reported and passed over.
+/// Loads the newest valid snapshot. Corrupt snapshots are logged and skipped.
 pub(crate) async fn load(folder: &Path) -> io::Result<Option<Loaded>> {
     for name in names(folder).await?.into_iter().rev() {
         let path: PathBuf = folder.join(name);
@@ -103,7 +105,7 @@ pub(crate) async fn load(folder: &Path) -> io::Result<Option<Loaded>> {
         match decode(&bytes) {
             Ok((meta, image)) => return Ok(Some(Loaded { meta, image, bytes })),
             Err(error) => {
-                tracing::error!(%error, path = %path.display(), "snapshot is not readable, taking the one before")
+                tracing::error!(%error, path = %path.display(), "failed to decode metadata snapshot; trying the previous one")
             }
         }
     }
@@ -122,7 +124,7 @@ mod tests {
     use crate::state_machine::StateMachine;
 
     #[test]
-    fn snapshots_saved_at_the_same_time_do_not_fail_each_other() {
+    fn concurrent_snapshot_saves_succeed() {
         for seed in 0..20 {
             let world = World::new(seed);
             let machine = world.machine("one");
@@ -133,7 +135,7 @@ mod tests {
                 let begin = |index| spawn(Class::Foreground, save(folder, reaching(index), vec![7; 100]));
                 let saves: Vec<_> = (1..=8).map(begin).collect();
                 for save in saves {
-                    save.await.expect("none of them fails");
+                    save.await.expect("every save succeeds");
                 }
                 names(folder).await.unwrap().len()
             };
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_of_a_snapshot_by_a_process_that_died_is_removed() {
+    fn temporary_snapshot_files_are_removed_on_open() {
         let world = World::new(1);
         let machine = world.machine("one");
         let opening = async {

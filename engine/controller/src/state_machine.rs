@@ -1,9 +1,7 @@
-//! What the log's committed entries make of the image, on this node.
+//! The Raft state machine, which applies committed entries to the metadata image.
 //!
-//! Path: from raft (committed entries, in order) to the image, the recent events, and the task that proposed.
-//!
-//! Invariant: image, events and `applied` change together, without a wait between; the published image is immutable.
-//! An entry that this binary cannot read stops the node: it is never skipped.
+//! The image, the recent events and the applied index change together, with no `.await` between them. A published image
+//! is immutable. An entry that this release cannot decode stops the node and is never skipped.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -38,23 +36,23 @@ struct Machine {
     applied: Option<LogId>,
     membership: Membership,
     recent: RecentEvents,
-    /// Since this node became active. What is applied again after a restart was told before.
+    /// Election statistics. They are `None` until this node first becomes active, so log replay is not counted.
     elections: Option<Elections>,
 }
 
-/// Partitions that got another leader.
+/// Statistics for partition leader elections.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Elections {
-    /// All of them.
+    /// The total number of elections.
     pub count: u64,
-    /// Those whose leader may lack acknowledged records.
+    /// The number of elections whose leader may be missing acknowledged records.
     pub unclean: u64,
-    /// From the proposals of these leaders until they led, added up.
+    /// The total time from proposing the elections to applying them.
     pub took: Duration,
 }
 
 impl Elections {
-    /// `image`: as it was before the events.
+    /// Counts the elections in `events`. `image` must be the state before the events.
     fn add(&mut self, image: &Image, events: &[Event], took: Duration) {
         let count = events.iter().filter(|event| elects(image, event)).count();
         let unclean = events.iter().filter(|event| tell_if_unclean(image, event)).count();
@@ -65,7 +63,7 @@ impl Elections {
     }
 }
 
-/// Shared by raft (which applies) and the controller (which reads). Clones are the same machine.
+/// A handle to the state, which Raft updates and the controller reads. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct StateMachine {
     machine: Rc<RefCell<Machine>>,
@@ -74,7 +72,7 @@ pub(crate) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Begins with the newest snapshot in `folder`, or with nothing.
+    /// Loads the newest snapshot in `dir`, or starts with an empty image.
     pub(crate) async fn open(folder: &Path) -> io::Result<Self> {
         snapshot::remove_unfinished(folder).await?;
         let (image, applied, membership) = match snapshot::load(folder).await? {
@@ -96,7 +94,7 @@ impl StateMachine {
         self.machine.borrow().applied
     }
 
-    /// Counts elections from now on, and tells of unclean ones.
+    /// Starts counting elections and logging unclean ones.
     pub(crate) fn watch_elections(&self) {
         self.machine.borrow_mut().elections.get_or_insert_default();
     }
@@ -109,10 +107,10 @@ impl StateMachine {
         self.machine.borrow().recent.after(index)
     }
 
-    /// Returns when something above `index` is applied.
+    /// Waits until an entry after `index` is applied.
     pub(crate) async fn wait_past(&self, index: MetadataIndex) {
         let mut applied = self.applied_index.subscribe();
-        // The sender lives in `self`, so the wait cannot fail.
+        // `self` owns the sender, so the wait cannot fail.
         let _ = applied.wait_for(|applied| *applied > index).await;
     }
 
@@ -156,20 +154,20 @@ impl Machine {
                 }
                 self.recent.add(index, decision.events.clone());
             }
-            Err(error) => tracing::debug!(%index, %error, "command refused"),
+            Err(error) => tracing::debug!(%index, %error, "command rejected"),
         }
         Ok(result)
     }
 }
 
-/// Whether the event gives a partition another leader.
+/// Returns whether the event elects a new partition leader.
 fn elects(image: &Image, event: &Event) -> bool {
     let Event::PartitionChanged(changed) = event else { return false };
     let leader = changed.partition.leader;
     leader.is_some() && image.partition(&changed.key).is_some_and(|before| before.leader != leader)
 }
 
-/// Whether the event elects a leader that may lack acknowledged records; says so.
+/// Logs a warning and returns `true` if the event is an unclean election.
 fn tell_if_unclean(image: &Image, event: &Event) -> bool {
     let Event::PartitionChanged(changed) = event else { return false };
     let Some(before) = image.partition(&changed.key).filter(|before| is_unclean(before, &changed.partition)) else {
@@ -180,7 +178,7 @@ fn tell_if_unclean(image: &Image, event: &Event) -> bool {
         partition = %changed.key.partition,
         broker = changed.partition.leader.map(|leader| leader.get()),
         last_known_leader = before.last_known_leader.map(|leader| leader.get()),
-        "unclean election: records that were acknowledged may be lost"
+        "unclean leader election; acknowledged records may be lost"
     );
     true
 }
@@ -221,7 +219,7 @@ impl RaftStateMachine<Quorum> for StateMachine {
     async fn install_snapshot(&mut self, meta: &Meta, data: Bytes) -> io::Result<()> {
         let (found, image) = snapshot::decode(&data).map_err(io::Error::other)?;
         if found.last_log_id != meta.last_log_id {
-            return Err(io::Error::other("the snapshot reaches to another entry than announced"));
+            return Err(io::Error::other("the snapshot's last log ID does not match its metadata"));
         }
         snapshot::save(&self.folder, meta.last_log_id, data.to_vec()).await?;
         let index = image.index;
@@ -242,7 +240,7 @@ impl RaftStateMachine<Quorum> for StateMachine {
     }
 }
 
-/// Writes one snapshot; the image it holds does not change meanwhile.
+/// Builds a snapshot from an immutable image.
 pub(crate) struct Builder {
     meta: Meta,
     image: Arc<Image>,

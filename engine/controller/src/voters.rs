@@ -1,11 +1,10 @@
-//! The voters of the quorum as one of them sees them: what it says to the others, and whom it believes.
+//! Wraps Raft messages in envelopes and validates the envelopes of other voters.
 //!
-//! Path: `network` (raft asks others) → `ask` → `Peers`; and `voting` (others ask) → `answer` → raft.
+//! Each message is a CBOR envelope with the sender and recipient, the sender's cluster ID, voter set and directory IDs,
+//! and the Raft message. The envelope's field names are part of the wire format.
 //!
-//! Every message is an envelope in CBOR: who speaks to whom, the sender's cluster, voters and folders, then raft's own message,
-//! in which proposals are byte strings.
-//!
-//! Invariant: raft hears nobody of another cluster, with other voters, or who has lost its folder; and nobody hears it then.
+//! Raft never sees a message from a node that belongs to another cluster, has a different voter set or has lost its
+//! directory. A node that has lost its own directory rejects all messages until it is admitted again.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,7 +27,7 @@ use crate::state_machine::StateMachine;
 struct Envelope<B> {
     from: i32,
     to: i32,
-    /// Kafka's cluster id; empty until the first controller was active.
+    /// The cluster ID. It is empty until the first controller becomes active.
     cluster: String,
     voters: Vec<i32>,
     folder: FolderId,
@@ -36,35 +35,35 @@ struct Envelope<B> {
     body: B,
 }
 
-/// Why somebody is not listened to.
+/// The reason why a peer's message is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Doubt {
-    #[error("controller {0} was spoken to at the address of controller {1}: correct controller.quorum.voters")]
+    #[error("a message for controller {0} reached controller {1}; check the addresses in controller.quorum.voters")]
     Address(i32, i32),
     #[error("controllers have different voters in controller.quorum.voters: {0:?} and {1:?}")]
     Voters(Vec<i32>, Vec<i32>),
     #[error("controllers belong to different clusters: {0} and {1}")]
     Cluster(String, String),
     #[error(
-        "controller {0} has lost its folder and takes part again when the active controller has admitted the new one, which \
-         needs all other controllers to run"
+        "controller {0} has lost its metadata log directory; it rejoins the quorum when the active controller \
+             admits the new directory, which requires all other controllers to be running"
     )]
     Folder(i32),
-    #[error("the folder of a controller cannot be written: {0}")]
+    #[error("failed to write to the controller's metadata log directory: {0}")]
     Disk(#[from] io::Error),
 }
 
-/// The quorum of one node.
+/// One node's view of the quorum.
 pub(crate) struct Voters {
     me: BrokerId,
-    /// All of them, by id.
+    /// The sorted IDs of all voters, including this node.
     ids: Vec<i32>,
     peers: Rc<dyn Peers>,
     machine: StateMachine,
     pub(crate) folders: FolderBook,
-    /// When trouble with a voter was last told.
+    /// The time of the last warning about each voter.
     told: RefCell<BTreeMap<BrokerId, Moment>>,
-    /// Voters that answer with another folder than they are known by.
+    /// The voters that responded with a directory ID other than their admitted one.
     replaced: RefCell<BTreeMap<BrokerId, FolderId>>,
 }
 
@@ -80,15 +79,16 @@ impl Voters {
         Self { me, ids, peers, machine, folders, told: RefCell::default(), replaced: RefCell::default() }
     }
 
-    /// All voters but this one.
+    /// Returns all voters except this node.
     pub(crate) fn others(&self) -> impl Iterator<Item = BrokerId> + '_ {
         self.ids.iter().map(|id| BrokerId::new(*id)).filter(|id| *id != self.me)
     }
 
-    /// Sends raft's message to a voter.
+    /// Sends a Raft message to a voter and returns its response.
     ///
     /// # Errors
-    /// Why there is no answer of it; told in the log if a person has to do something.
+    /// A description of the transport failure or rejection. Rejections are also logged, because they may need an
+    /// operator.
     pub(crate) async fn ask<Q, A>(&self, voter: BrokerId, message: PeerMessage, body: &Q) -> Result<A, String>
     where
         Q: Serialize,
@@ -109,10 +109,10 @@ impl Voters {
         answer.body.map_err(|reason| self.tell(voter, reason))
     }
 
-    /// Answers a voter's message with what `act` makes of it.
+    /// Validates a voter's message, passes it to `handler` and returns the encoded response.
     ///
     /// # Errors
-    /// The message cannot be read.
+    /// A description of the problem if the message cannot be decoded.
     pub(crate) async fn answer<Q, A, F>(&self, message: &[u8], act: impl FnOnce(Q) -> F) -> Result<Bytes, String>
     where
         Q: DeserializeOwned,
@@ -128,7 +128,7 @@ impl Voters {
         Ok(self.seal(from, &answer))
     }
 
-    /// Voters that have answered with another folder since this was asked last.
+    /// Returns the voters that responded with a new directory ID since the last call.
     pub(crate) fn take_replaced(&self) -> BTreeMap<BrokerId, FolderId> {
         self.replaced.take()
     }
@@ -144,7 +144,7 @@ impl Voters {
             body,
         };
         let mut bytes = Vec::new();
-        ciborium::into_writer(&envelope, &mut bytes).expect("messages are serializable and memory takes them");
+        ciborium::into_writer(&envelope, &mut bytes).expect("serializing a message to a Vec cannot fail");
         bytes.into()
     }
 
@@ -168,13 +168,13 @@ impl Voters {
         if is_known { Ok(()) } else { Err(Doubt::Folder(*from)) }
     }
 
-    /// Says what is wrong with a voter, not often; gives the reason back.
+    /// Logs a rate-limited warning about a voter and returns `reason`.
     fn tell(&self, voter: BrokerId, reason: String) -> String {
-        // Whoever is no voter has one line together with all others.
+        // All senders that are not voters share one rate limit.
         let about = if self.ids.contains(&voter.get()) { voter } else { self.me };
         let mut told = self.told.borrow_mut();
         if told.get(&about).is_none_or(|last| now() - *last >= PEER_TROUBLE_PAUSE) {
-            tracing::warn!(controller = %self.me, with = %voter, "no agreement with another controller: {reason}");
+            tracing::warn!(controller = %self.me, with = %voter, "message exchange with another controller was rejected: {reason}");
             told.insert(about, now());
         }
         reason
@@ -182,5 +182,6 @@ impl Voters {
 }
 
 fn open<B: DeserializeOwned>(message: &[u8]) -> Result<Envelope<B>, String> {
-    ciborium::from_reader(message).map_err(|error| format!("a message between controllers cannot be read: {error}"))
+    ciborium::from_reader(message)
+        .map_err(|error| format!("failed to decode a message from another controller: {error}"))
 }

@@ -1,7 +1,7 @@
-//! What a controller does as one of several voters: it answers the others, says who leads, gives leadership away before it
-//! stops, and admits voters that lost their folder.
+//! The parts of a controller that deal with other voters.
 //!
-//! Path: a message of another controller → `Controller::answer_peer` → raft → the answer.
+//! This module handles peer messages, reports the quorum's state, transfers Raft leadership on shutdown, and admits
+//! voters that lost their metadata directory.
 
 use std::collections::BTreeMap;
 
@@ -30,10 +30,10 @@ fn stopped(_: impl std::fmt::Display) -> String {
 }
 
 impl Controller {
-    /// Answers a message that another controller sent through its `Peers`.
+    /// Handles a message that another controller sent through its `Peers` transport, and returns the response.
     ///
     /// # Errors
-    /// The message cannot be read.
+    /// A description of the problem if the message cannot be decoded.
     pub fn answer_peer<'a>(&'a self, message: PeerMessage, body: &'a [u8]) -> UnderWay<'a, Result<Bytes, String>> {
         Box::pin(self.answer_of_raft(message, body))
     }
@@ -55,13 +55,13 @@ impl Controller {
         }
     }
 
-    /// Raft's answer once the last part is installed.
+    /// Adds a snapshot chunk. After the last chunk, installs the snapshot and returns Raft's response.
     async fn take_snapshot_part(&self, part: SnapshotPart) -> Result<Option<SnapshotResponse<Quorum>>, String> {
         let (vote, meta) = (part.vote, part.meta.clone());
         let taken = self.0.incoming.borrow_mut().take(part);
         match taken {
             Taken::More => Ok(None),
-            Taken::Disordered => Err("a part of a snapshot that does not continue the last one".to_owned()),
+            Taken::Disordered => Err("received a snapshot chunk out of order".to_owned()),
             Taken::Whole(bytes) => {
                 let snapshot = Snapshot { meta, snapshot: Bytes::from(bytes) };
                 self.0.raft.install_full_snapshot(vote, snapshot).await.map(Some).map_err(stopped)
@@ -69,7 +69,7 @@ impl Controller {
         }
     }
 
-    /// Who leads the log, as this node knows it.
+    /// Returns this node's view of the Raft leadership.
     #[must_use]
     pub fn leadership(&self) -> Leadership {
         let seen = self.0.raft.server_metrics();
@@ -81,7 +81,7 @@ impl Controller {
         }
     }
 
-    /// The last entry that each voter holds, as this node knows it: of others only a leader does.
+    /// Returns the last log index of each voter. Only the leader knows the indexes of other voters.
     #[must_use]
     pub fn voters(&self) -> Vec<(BrokerId, Option<MetadataIndex>)> {
         let own = self.0.raft.data_metrics().borrow_watched().last_log;
@@ -90,15 +90,16 @@ impl Controller {
         self.0.config.voters.iter().map(|voter| (*voter, last(*voter).and_then(index))).collect()
     }
 
-    /// Up to where each broker has taken the metadata over, by its last heartbeat to this controller.
+    /// Returns the metadata index that each broker reported as applied in its last heartbeat to this controller.
     #[must_use]
     pub fn followers(&self) -> Vec<(BrokerId, Option<MetadataIndex>)> {
         let (sessions, image) = (self.0.sessions.borrow(), self.image());
         image.brokers.iter().map(|(broker, known)| (*broker, sessions.applied(*broker, known.epoch))).collect()
     }
 
-    /// Whether a majority was heard within the shortest time in which another node may have been elected. A leader that is cut
-    /// off decides nothing, as its log grows no more, but it must not go on telling brokers that all is well.
+    /// Returns whether a majority has acknowledged this leader within the election timeout.
+    ///
+    /// A partitioned leader cannot commit anything, but it must also stop renewing broker sessions.
     pub(crate) fn is_confirmed(&self) -> bool {
         if self.0.config.voters.len() == 1 {
             return true;
@@ -108,7 +109,7 @@ impl Controller {
         heard.is_some_and(|moment| ShardInstant::now_here() - moment < self.0.config.election_timeout.end)
     }
 
-    /// Asks the others whether this node leads; then nothing is committed that it does not know.
+    /// Confirms with a quorum that this node is the leader and has therefore seen every committed entry.
     pub fn confirm(&self) -> UnderWay<'_, bool> {
         Box::pin(async {
             let asked = self.0.raft.ensure_linearizable(ReadPolicy::ReadIndex);
@@ -116,7 +117,7 @@ impl Controller {
         })
     }
 
-    /// Lets another voter lead, the one that has most of the log, if this one does.
+    /// Transfers Raft leadership to the most up-to-date voter, if this node is the leader.
     pub(crate) async fn hand_over_leadership(&self) {
         let mut seen = self.0.raft.server_metrics();
         if !seen.borrow_and_update().state.is_leader() {
@@ -134,16 +135,16 @@ impl Controller {
             Some(())
         };
         match timeout(LEADERSHIP_TRANSFER_MAX, given).await {
-            Ok(_) => tracing::info!(node = %self.0.config.node_id, "another controller leads now"),
-            Err(_) => tracing::info!(node = %self.0.config.node_id, "no other controller took over in time"),
+            Ok(_) => tracing::info!(node = %self.0.config.node_id, "transferred Raft leadership to another controller"),
+            Err(_) => tracing::info!(node = %self.0.config.node_id, "timed out transferring Raft leadership"),
         }
     }
 
-    /// Admits voters whose folder was replaced, for ever.
+    /// Periodically admits voters whose metadata directory was replaced.
     ///
-    /// What such a voter had confirmed, and for whom it had voted, is forgotten. It may count again once every other voter has
-    /// confirmed an entry that is younger than the loss: then all others have everything that was committed, and follow this
-    /// leader, so that nothing rests on the lost folder.
+    /// Such a voter has forgotten its votes and the entries that it acknowledged. It can count towards a majority again
+    /// once every other voter has acknowledged an entry written after the loss. All other voters then have every
+    /// committed entry and follow this leader, so nothing depends on the lost directory.
     pub(crate) async fn admit_replaced(self) {
         loop {
             sleep(ADMISSION_LOOK).await;
@@ -154,15 +155,15 @@ impl Controller {
             for (voter, folder) in replaced {
                 match self.0.voters.folders.admit(voter, folder).await {
                     Ok(()) => {
-                        tracing::warn!(%voter, "a controller that lost its folder takes part again with a new one")
+                        tracing::warn!(%voter, "admitted a controller with a new metadata log directory to the quorum")
                     }
-                    Err(error) => tracing::error!(%error, %voter, "a controller's new folder could not be noted"),
+                    Err(error) => tracing::error!(%error, %voter, "failed to persist a controller's new directory ID"),
                 }
             }
         }
     }
 
-    /// Whether every voter that kept its folder confirms a new entry.
+    /// Writes a blank entry and returns whether every voter that kept its directory acknowledged it in time.
     async fn all_others_confirm(&self, replaced: &BTreeMap<BrokerId, FolderId>) -> bool {
         let raft = &self.0.raft;
         let others: Vec<BrokerId> = self.0.voters.others().filter(|voter| !replaced.contains_key(voter)).collect();
@@ -178,7 +179,7 @@ impl Controller {
     }
 }
 
-/// The last entry that a voter has confirmed to this leader.
+/// Returns the ID of the last entry that `voter` has acknowledged to this leader.
 fn confirmed_by(raft: &Node, voter: BrokerId) -> Option<LogId> {
     let seen = raft.data_metrics();
     let seen = seen.borrow_watched();

@@ -1,9 +1,7 @@
-//! A value with a last state, and whoever waits for it to change, on one shard.
+//! A deterministic, single-threaded watch channel.
 //!
-//! Path: the state machine and openraft set values; waiting brokers and openraft's tasks see the last one. tokio's own wakes
-//! waiters in an order drawn from the process's chance, so a run would not replay from its seed.
-//!
-//! Invariant: waiters are woken in the order in which they began to wait.
+//! Waiters are woken in the order in which they started to wait. Tokio's watch channel wakes them in a random order,
+//! which would make simulations irreproducible.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::future::poll_fn;
@@ -19,17 +17,17 @@ struct Shared<T> {
     next_receiver: Cell<u64>,
 }
 
-/// Writing half. Clones write the same value.
+/// The sending half. Clones update the same value.
 pub(crate) struct Sender<T>(Rc<Shared<T>>);
 
-/// Reading half: remembers what it has seen.
+/// The receiving half, which tracks the last version that it has seen.
 pub(crate) struct Receiver<T> {
     shared: Rc<Shared<T>>,
     seen: u64,
     number: u64,
 }
 
-/// Nobody is left who could change the value.
+/// The error returned when all senders have been dropped.
 #[derive(Debug)]
 pub(crate) struct Ended;
 
@@ -59,7 +57,7 @@ impl<T> Sender<T> {
         }))
     }
 
-    /// A receiver that has seen the value as it is.
+    /// Creates a receiver that treats the current value as seen.
     pub(crate) fn subscribe(&self) -> Receiver<T> {
         Receiver::of(&self.0, self.0.version.get())
     }
@@ -68,7 +66,7 @@ impl<T> Sender<T> {
         self.0.value.borrow()
     }
 
-    /// Sets the value, unless nobody listens: then it comes back.
+    /// Sets the value, or returns it as an error if there are no receivers.
     pub(crate) fn send(&self, value: T) -> Result<(), T> {
         if self.0.receivers.get() == 0 {
             return Err(value);
@@ -77,13 +75,13 @@ impl<T> Sender<T> {
         Ok(())
     }
 
-    /// Sets the value, whoever listens.
+    /// Sets the value even if there are no receivers.
     pub(crate) fn send_replace(&self, value: T) {
         self.0.value.replace(value);
         self.0.changed();
     }
 
-    /// Wakes those who wait if `modify` says that it changed something.
+    /// Modifies the value in place, and wakes the receivers if `modify` returns `true`.
     pub(crate) fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         let modified = modify(&mut self.0.value.borrow_mut());
         if modified {
@@ -110,7 +108,7 @@ impl<T> Receiver<T> {
         self.shared.value.borrow()
     }
 
-    /// Waits for a value that was not seen; it counts as seen then.
+    /// Waits for an unseen value and marks it as seen.
     pub(crate) async fn changed(&mut self) -> Result<(), Ended> {
         poll_fn(|cx| {
             let version = self.shared.version.get();
@@ -131,7 +129,7 @@ impl<T> Receiver<T> {
         .await
     }
 
-    /// Waits until the value fits.
+    /// Waits until the value satisfies `predicate`.
     pub(crate) async fn wait_for(&mut self, fits: impl Fn(&T) -> bool) -> Result<(), Ended> {
         loop {
             if fits(&self.borrow_and_update()) {
@@ -181,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiters_are_woken_in_the_order_in_which_they_began_to_wait() {
+    fn waiters_are_woken_in_fifo_order() {
         let world = World::new(1);
         let machine = world.machine("one");
         let order = world.block_on(&machine, Duration::from_secs(1), async {
@@ -191,7 +189,7 @@ mod tests {
                 .map(|number| {
                     let (mut receiver, order) = (sender.subscribe(), order.clone());
                     spawn(Class::Foreground, async move {
-                        receiver.wait_for(|value| *value == 2).await.expect("the sender is there");
+                        receiver.wait_for(|value| *value == 2).await.expect("the sender is alive");
                         order.borrow_mut().push(number);
                     })
                 })
@@ -205,16 +203,16 @@ mod tests {
             }
             order.take()
         });
-        assert_eq!(order.expect("it ends"), (0..20).collect::<Vec<_>>());
+        assert_eq!(order.expect("the test finishes"), (0..20).collect::<Vec<_>>());
     }
 
     #[test]
-    fn a_value_that_was_seen_is_not_waited_for_again_and_the_last_sender_ends_the_wait() {
+    fn changed_skips_seen_values_and_fails_when_senders_drop() {
         let world = World::new(1);
         let machine = world.machine("one");
         let done = world.block_on(&machine, Duration::from_secs(1), async {
             let sender = Sender::new(0);
-            assert_eq!(sender.send(1), Err(1), "nobody listens");
+            assert_eq!(sender.send(1), Err(1), "there are no receivers");
             let mut receiver = sender.subscribe();
             assert_eq!(sender.send(2), Ok(()));
             receiver.changed().await.expect("a new value");
@@ -224,6 +222,6 @@ mod tests {
             drop(sender);
             waiting.await
         });
-        assert!(done.expect("it ends"));
+        assert!(done.expect("the test finishes"));
     }
 }

@@ -1,9 +1,10 @@
-//! Byte form of the values in commands, events and images: a cursor and one trait.
+//! The binary encoding of commands, events and images.
 //!
-//! Big-endian like Kafka. Text and lists have a u32 count before them, an option has one byte (0 none, 1 some), a map is
-//! a list of pairs in key order. Counts are checked against the bytes that are left before anything is allocated, text
-//! must be UTF-8, map keys must ascend strictly: equal values have equal bytes, and damaged bytes are an error.
-//! Pure.
+//! Integers are big-endian. Strings and lists have a `u32` count prefix, an option has a one-byte tag (0 for none, 1
+//! for some), and a map is a list of pairs in key order. Equal values have identical encodings.
+//!
+//! Decoding checks each count against the remaining bytes before it allocates, and requires valid UTF-8 and strictly
+//! ascending map keys. This module performs no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,33 +14,33 @@ use sakia_protocol::ids::{
     PartitionKey, Uuid,
 };
 
-/// Bytes that are not what they claim to be.
+/// The reason why bytes cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// A kind or version that this binary does not know: a newer one wrote it.
+    /// The kind or version is unknown, probably because a newer release wrote it.
     #[error("unknown {what} {kind} version {version}")]
     Unknown {
-        /// Command, event, snapshot.
+        /// The type being decoded, such as "command" or "event".
         what: &'static str,
-        /// Its number.
+        /// The encoded kind.
         kind: u16,
-        /// Its version.
+        /// The encoded version.
         version: u16,
     },
-    /// The checksum differs.
+    /// The checksum does not match.
     #[error("checksum of {what} is {found:#x}, expected {expected:#x}")]
     Checksum {
-        /// Command or image.
+        /// The type being decoded, such as "command" or "image".
         what: &'static str,
-        /// Computed over the bytes.
+        /// The checksum computed from the bytes.
         found: u32,
-        /// Stored beside them.
+        /// The checksum stored with the bytes.
         expected: u32,
     },
-    /// Too few bytes, too many, or a value outside its range.
+    /// The input is truncated, has trailing bytes or contains an out-of-range value.
     #[error("malformed {what}")]
     Malformed {
-        /// The field's kind.
+        /// The field or type being decoded.
         what: &'static str,
     },
 }
@@ -48,7 +49,7 @@ pub(crate) const fn malformed(what: &'static str) -> WireError {
     WireError::Malformed { what }
 }
 
-/// Bytes not read yet.
+/// A cursor over the bytes that remain to be decoded.
 pub(crate) struct Cursor<'a> {
     rest: &'a [u8],
 }
@@ -67,7 +68,7 @@ impl<'a> Cursor<'a> {
     pub(crate) fn count(&mut self) -> Result<usize, WireError> {
         let count = usize::try_from(u32::take(self)?).map_err(|_| malformed("count"))?;
         if count > self.rest.len() {
-            return Err(malformed("count")); // every element takes a byte or more
+            return Err(malformed("count")); // Every element occupies at least one byte.
         }
         Ok(count)
     }
@@ -81,7 +82,7 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// A value with a byte form of at least one byte.
+/// A value with a binary encoding of at least one byte.
 pub(crate) trait Wire: Sized {
     fn put(&self, out: &mut Vec<u8>);
     fn take(input: &mut Cursor<'_>) -> Result<Self, WireError>;
@@ -106,7 +107,7 @@ macro_rules! wire_numbers {
             }
             fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
                 let bytes = input.bytes(size_of::<$number>(), stringify!($number))?;
-                Ok(Self::from_be_bytes(bytes.try_into().expect("the slice has the asked length")))
+                Ok(Self::from_be_bytes(bytes.try_into().expect("the slice has the requested length")))
             }
         }
     )*};
@@ -180,7 +181,7 @@ impl<T: Wire> Wire for Vec<T> {
     }
     fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
         let count = input.count()?;
-        let mut values = Self::with_capacity(count.min(1_024)); // elements may be much larger than their bytes
+        let mut values = Self::with_capacity(count.min(1_024)); // Decoded elements can be much larger than their encoding.
         for _ in 0..count {
             values.push(T::take(input)?);
         }
@@ -239,7 +240,7 @@ impl Wire for PartitionKey {
     }
 }
 
-/// Byte form of a struct: its fields in the order named here.
+/// Implements `Wire` for a struct by encoding its fields in the listed order.
 macro_rules! wire_struct {
     ($name:ident { $($field:ident),* $(,)? }) => {
         impl $crate::wire::Wire for $name {
@@ -254,7 +255,7 @@ macro_rules! wire_struct {
 }
 pub(crate) use wire_struct;
 
-/// Byte form of an enum without fields: one byte, as numbered here.
+/// Implements `Wire` for a fieldless enum as one byte with the listed values.
 macro_rules! wire_choice {
     ($name:ident { $($variant:ident = $number:literal),* $(,)? }) => {
         impl $crate::wire::Wire for $name {
@@ -272,31 +273,32 @@ macro_rules! wire_choice {
 }
 pub(crate) use wire_choice;
 
-/// An enum of kinds: number and version of each variant, and the byte form of its body.
+/// Assigns a kind and version to each variant of an enum, and generates methods that encode and decode its body.
 macro_rules! wire_kinds {
     ($name:ident, $what:literal, { $($variant:ident = $kind:literal v $version:literal),* $(,)? }) => {
         impl $name {
-            /// Number of the kind in its byte form.
+            /// Returns the number that identifies the variant in the encoding.
             #[must_use]
             pub const fn kind(&self) -> u16 {
                 match self { $( Self::$variant(_) => $kind ),* }
             }
 
-            /// Version of the kind's byte form.
+            /// Returns the version of the variant's encoding.
             #[must_use]
             pub const fn version(&self) -> u16 {
                 match self { $( Self::$variant(_) => $version ),* }
             }
 
-            /// Appends the bytes of the body (without kind and version).
+            /// Appends the encoded body, without the kind and version.
             pub fn encode_body(&self, out: &mut Vec<u8>) {
                 match self { $( Self::$variant(body) => $crate::wire::Wire::put(body, out) ),* }
             }
 
-            /// Reads a body of this kind and version, which must be all of `body`.
+            /// Decodes a body of the given kind and version, which must consume all of `body`.
             ///
             /// # Errors
-            /// An unknown kind or version (a newer binary wrote it; never skip it), or malformed bytes.
+            /// An error if the bytes are malformed or the kind or version is unknown. The caller must not skip an
+            /// unknown kind, because a newer release may have written it.
             pub fn decode_body(kind: u16, version: u16, body: &[u8]) -> Result<Self, $crate::wire::WireError> {
                 match (kind, version) {
                     $( ($kind, $version) => $crate::wire::take_exact(body).map(Self::$variant), )*
@@ -319,12 +321,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_count_beyond_the_bytes_is_refused_before_it_is_allocated() {
+    fn oversized_count_is_rejected_before_allocation() {
         assert_eq!(take_exact::<Vec<u8>>(&[0xff, 0xff, 0xff, 0xff, 1]), Err(malformed("count")));
     }
 
     #[test]
-    fn trailing_bytes_and_unordered_maps_are_refused() {
+    fn trailing_bytes_and_unordered_maps_are_rejected() {
         assert_eq!(take_exact::<u16>(&[0, 1, 2]), Err(malformed("trailing bytes")));
         let bytes = [0, 0, 0, 2, 2, 9, 1, 9];
         assert_eq!(take_exact::<BTreeMap<u8, u8>>(&bytes), Err(malformed("map order")));

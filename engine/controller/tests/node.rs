@@ -1,5 +1,5 @@
-//! Claims about one controller node in the simulated world: activation, restarts, crashes, sessions, followers.
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+//! Simulation tests for a single controller: activation, restarts, crashes, broker sessions and event replay.
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -87,7 +87,7 @@ fn run<T: 'static>(seed: u64, test: impl Future<Output = T> + 'static) -> T {
 }
 
 #[test]
-fn a_new_node_is_active_within_a_second_and_draws_a_cluster_id() {
+fn new_node_activates_within_a_second_and_generates_cluster_id() {
     run(1, async {
         let started = now();
         let controller = active().await;
@@ -101,7 +101,7 @@ fn a_new_node_is_active_within_a_second_and_draws_a_cluster_id() {
 }
 
 #[test]
-fn a_restarted_node_has_everything_and_a_higher_controller_epoch() {
+fn restart_keeps_metadata_and_bumps_controller_epoch() {
     run(2, async {
         let controller = active().await;
         join(&controller, 1, 1).await;
@@ -122,7 +122,7 @@ fn a_restarted_node_has_everything_and_a_higher_controller_epoch() {
 }
 
 #[test]
-fn a_folder_has_one_process() {
+fn metadata_directory_is_locked() {
     run(3, async {
         let controller = active().await;
         let second = Controller::open(config(), Rc::new(NoPeers)).await;
@@ -132,7 +132,7 @@ fn a_folder_has_one_process() {
 }
 
 #[test]
-fn snapshots_bound_the_log_and_a_restart_begins_with_them() {
+fn snapshots_bound_the_log_and_are_loaded_on_restart() {
     run(4, async {
         let small = ControllerConfig { entries_per_snapshot: 50, entries_kept: 10, ..config() };
         let controller = active_with(small.clone()).await;
@@ -154,7 +154,7 @@ fn snapshots_bound_the_log_and_a_restart_begins_with_them() {
         let controller = active_with(small).await;
         let after = controller.image();
         assert_eq!(after.topics().collect::<Vec<_>>(), before.topics().collect::<Vec<_>>());
-        assert_eq!(controller.events_after(MetadataIndex::ZERO), None, "too old: take the image");
+        assert_eq!(controller.events_after(MetadataIndex::ZERO), None, "events before the snapshot are unavailable");
     });
 }
 
@@ -179,7 +179,7 @@ fn a_follower_that_applies_the_events_has_the_same_image() {
 }
 
 #[test]
-fn a_wait_ends_with_the_next_entry_or_its_time() {
+fn wait_returns_on_next_entry_or_timeout() {
     run(6, async {
         let controller = active().await;
         join(&controller, 1, 1).await;
@@ -202,7 +202,7 @@ fn a_wait_ends_with_the_next_entry_or_its_time() {
 }
 
 #[test]
-fn a_silent_broker_is_fenced_after_its_session_and_one_that_beats_is_not() {
+fn broker_is_fenced_only_after_its_session_expires() {
     run(7, async {
         let controller = active().await;
         let one = join(&controller, 1, 1).await;
@@ -219,11 +219,11 @@ fn a_silent_broker_is_fenced_after_its_session_and_one_that_beats_is_not() {
         }
         assert_eq!((standing(1), standing(2)), (Standing::Fenced, Standing::Active));
         let answer = beat(&controller, 1, one, Wish::Active).await.unwrap();
-        assert!(!answer.is_fenced, "it comes back with its next heartbeat");
+        assert!(!answer.is_fenced, "the next heartbeat unfences the broker");
     });
 }
 
-/// Waits until so many brokers are fenced.
+/// Waits until at least `count` brokers are fenced.
 async fn wait_fenced(controller: &Controller, count: usize) {
     let fenced = || controller.image().brokers.values().filter(|broker| broker.is_fenced()).count();
     while fenced() < count {
@@ -232,7 +232,7 @@ async fn wait_fenced(controller: &Controller, count: usize) {
 }
 
 #[test]
-fn brokers_that_fall_silent_together_are_fenced_together() {
+fn expired_brokers_are_fenced_concurrently() {
     run(12, async {
         let controller = active().await;
         let mut epochs = Vec::new();
@@ -251,12 +251,12 @@ fn brokers_that_fall_silent_together_are_fenced_together() {
         wait_fenced(&controller, 1).await;
         let first = now();
         wait_fenced(&controller, 40).await;
-        assert!(now() - first < ten, "one after the other they take four times as long: {:?}", now() - first);
+        assert!(now() - first < ten, "fencing appears to be sequential: {:?}", now() - first);
     });
 }
 
 #[test]
-fn a_second_process_waits_for_the_session_of_the_first() {
+fn duplicate_registration_waits_for_session_expiry() {
     run(8, async {
         let controller = active().await;
         let first = join(&controller, 1, 1).await;
@@ -272,7 +272,7 @@ fn a_second_process_waits_for_the_session_of_the_first() {
 }
 
 #[test]
-fn the_next_process_on_the_same_log_folders_of_the_same_boot_need_not_wait() {
+fn restart_with_same_log_dirs_and_boot_id_registers_immediately() {
     run(11, async {
         let controller = active().await;
         let on_disk = |process| RegisterBroker {
@@ -289,14 +289,14 @@ fn the_next_process_on_the_same_log_folders_of_the_same_boot_need_not_wait() {
         let image = controller.image();
         let partition = &image.topic(&topic_id(1)).unwrap().partitions[0];
         assert_eq!(partition.leader, Some(BrokerId::new(1)));
-        assert_eq!(partition.leader_epoch.get(), 2, "none led in between, and the new process leads anew");
+        assert_eq!(partition.leader_epoch.get(), 2, "fencing and re-election each bump the epoch");
         let elsewhere = RegisterBroker { boot_id: Uuid::from_bytes([9; 16]), ..on_disk(3) };
         assert!(controller.register(elsewhere).await.is_err());
     });
 }
 
 #[test]
-fn a_controlled_shutdown_ends_at_once_and_the_next_process_may_register() {
+fn broker_can_register_immediately_after_controlled_shutdown() {
     run(9, async {
         let controller = active().await;
         let one = join(&controller, 1, 1).await;
@@ -312,7 +312,7 @@ fn a_controlled_shutdown_ends_at_once_and_the_next_process_may_register() {
 }
 
 #[test]
-fn a_failed_disk_ends_the_node_and_acknowledges_nothing() {
+fn disk_failure_stops_node_without_acknowledging() {
     let world = World::new(10);
     let machine = world.machine("controller");
     let disk = machine.disk();
@@ -355,10 +355,10 @@ fn a_node_on_a_real_disk_commits_many_commands_at_once_and_restarts() {
     };
     let spec = ShardSpec { name: "controller".to_owned(), cpu: None };
     Threads.start(spec, Box::new(move || Box::pin(async move { main().await }))).unwrap().join();
-    assert!(!folder.exists(), "the test ran to its end");
+    assert!(!folder.exists(), "the test did not finish");
 }
 
-/// Proposes topics for ever from four tasks; notes each that is acknowledged.
+/// Creates topics forever from four tasks, and records each acknowledged topic.
 async fn load(controller: Controller, acknowledged: Rc<RefCell<Vec<u64>>>, from: u64) {
     let tasks: Vec<_> = (0..4)
         .map(|task| {
@@ -411,7 +411,7 @@ fn crash_run(seed: u64) -> u64 {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_whatever_the_crash() {
+fn crashes_lose_no_acknowledged_command() {
     run_seeds(8, |seed| {
         crash_run(seed);
     });

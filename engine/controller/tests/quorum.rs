@@ -1,8 +1,9 @@
-//! Claims about three controllers in the simulated world: elections, what survives which fault, replaced folders.
+//! Simulation tests for a three-node quorum: elections, fault tolerance and replaced metadata directories.
 //!
-//! Every node runs on a machine of its own and proposes topics whenever it is active. Checked at once: all nodes apply the same
-//! events at the same index, and a controller epoch has one node. Checked in the end: everything acknowledged is there.
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+//! Each node runs on its own machine and creates topics while it is active. The tests continuously check that all nodes
+//! apply the same events at each index and that each controller epoch has one node. At the end they check that every
+//! acknowledged topic exists.
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -33,7 +34,8 @@ const MESSAGES: [PeerMessage; 6] = [
     PeerMessage::TransferLeader,
 ];
 
-/// A connection per message: number of the kind, length, body; the answer is length and body.
+/// A transport with one connection per message. A request is a type, a length and a body, and a response omits the
+/// type.
 struct Wires;
 
 impl Peers for Wires {
@@ -46,7 +48,7 @@ impl Peers for Wires {
         };
         Box::pin(async move {
             let answer = timeout(limit, asked).await.ok().flatten();
-            answer.ok_or_else(|| PeerError { reason: "no answer".to_owned() })
+            answer.ok_or_else(|| PeerError { reason: "no response".to_owned() })
         })
     }
 }
@@ -96,15 +98,15 @@ fn name(node: i32) -> String {
     format!("controller-{node}")
 }
 
-/// What all nodes together have shown.
+/// The combined observations of all nodes.
 #[derive(Default)]
 struct History {
-    /// Numbers of topics whose creation was acknowledged.
+    /// The numbers of the topics whose creation was acknowledged.
     acknowledged: RefCell<Vec<u64>>,
     next: Cell<u64>,
     events: RefCell<BTreeMap<MetadataIndex, Vec<Event>>>,
     epochs: RefCell<BTreeMap<ControllerEpoch, BrokerId>>,
-    /// The active node, and since when the last one is.
+    /// The controller epoch of each node that considers itself active.
     active: RefCell<BTreeMap<i32, ControllerEpoch>>,
     images: RefCell<BTreeMap<i32, (MetadataIndex, usize)>>,
     is_over: Cell<bool>,
@@ -124,7 +126,7 @@ impl History {
         let mut known = self.events.borrow_mut();
         for (index, events) in by_index {
             let first = known.entry(index).or_insert_with(|| events.clone());
-            assert_eq!(*first, events, "two histories at {index}");
+            assert_eq!(*first, events, "nodes applied different events at {index}");
         }
     }
 }
@@ -135,11 +137,11 @@ fn topic_id(number: u64) -> Uuid {
     Uuid::from_bytes(bytes)
 }
 
-/// One broker, so that topics can be created.
+/// Registers and unfences one broker, so that topics can be created.
 async fn register(controller: &Controller) -> Result<(), ProposeError> {
     let broker = BrokerId::new(1);
     if let Some(known) = controller.image().brokers.get(&broker) {
-        // Whoever registered it may have died before it served.
+        // The controller that registered the broker may have crashed before unfencing it.
         return match known.is_active() {
             true => Ok(()),
             false => controller.propose(UnfenceBroker { broker, broker_epoch: known.epoch }).await.map(drop),
@@ -251,7 +253,7 @@ impl Quorum {
         }
     }
 
-    /// The node that has been active last, within the limit.
+    /// Waits up to `limit` for an active controller, and returns the one with the highest epoch.
     fn active(&self, limit: Duration) -> Option<i32> {
         let found = || {
             let active = self.history.active.borrow();
@@ -261,14 +263,14 @@ impl Quorum {
         found()
     }
 
-    /// Runs until so many more topics were acknowledged.
+    /// Runs the simulation until `topics` more topics are acknowledged.
     fn progress(&self, topics: usize, limit: Duration) {
         let before = self.history.acknowledged.borrow().len();
         let more = |_: &World| self.history.acknowledged.borrow().len() >= before + topics;
         self.world.run_until(limit, more).unwrap();
     }
 
-    /// Ends the load and waits until all nodes hold everything that was acknowledged.
+    /// Heals all faults, stops the load and waits until every node has every acknowledged topic.
     fn finish(mut self) -> u64 {
         self.world.network().heal_all();
         self.start_missing();
@@ -282,23 +284,23 @@ impl Quorum {
         };
         if self.world.run_until(30 * SECOND, all_held).is_err() {
             let wanted = self.history.acknowledged.borrow().len();
-            panic!("of {wanted} topics the nodes hold {:?}", self.history.images.borrow());
+            panic!("expected {wanted} topics, but the nodes have {:?}", self.history.images.borrow());
         }
         self.world.trace_hash()
     }
 }
 
 #[test]
-fn three_controllers_elect_one_and_hold_the_same() {
+fn three_controllers_elect_one_leader_and_converge() {
     let quorum = Quorum::started(1);
-    quorum.active(3 * SECOND).expect("somebody leads soon");
+    quorum.active(3 * SECOND).expect("a leader is elected");
     quorum.progress(50, 5 * SECOND);
     assert_eq!(quorum.history.epochs.borrow().len(), 1, "one election is enough");
     quorum.finish();
 }
 
 #[test]
-fn when_the_active_controller_is_killed_another_goes_on_within_seconds() {
+fn failover_completes_within_seconds() {
     for seed in 0..5 {
         let mut quorum = Quorum::started(seed);
         quorum.progress(20, 5 * SECOND);
@@ -314,7 +316,7 @@ fn when_the_active_controller_is_killed_another_goes_on_within_seconds() {
 }
 
 #[test]
-fn an_active_controller_that_is_cut_off_says_so_and_comes_back_as_a_follower() {
+fn partitioned_controller_deactivates_and_rejoins_as_follower() {
     let quorum = Quorum::started(3);
     quorum.progress(20, 5 * SECOND);
     let cut = quorum.active(SECOND).unwrap();
@@ -325,12 +327,12 @@ fn an_active_controller_that_is_cut_off_says_so_and_comes_back_as_a_follower() {
     let epochs = quorum.history.epochs.borrow().len();
     quorum.world.network().heal_all();
     quorum.world.run_for(5 * SECOND);
-    assert_eq!(quorum.history.epochs.borrow().len(), epochs, "whoever comes back does not depose the leader");
+    assert_eq!(quorum.history.epochs.borrow().len(), epochs, "a rejoining node must not depose the leader");
     quorum.finish();
 }
 
 #[test]
-fn a_controller_that_was_away_for_long_gets_a_snapshot() {
+fn lagging_controller_receives_snapshot() {
     let mut quorum = Quorum::started(4);
     quorum.progress(20, 5 * SECOND);
     let away = (3..6).find(|node| Some(*node) != quorum.active(SECOND)).unwrap();
@@ -340,7 +342,7 @@ fn a_controller_that_was_away_for_long_gets_a_snapshot() {
 }
 
 #[test]
-fn a_controller_that_stops_lets_another_lead_at_once() {
+fn shutdown_transfers_leadership_immediately() {
     let world = World::new(5);
     let machines: Vec<Machine> = (3..6).map(|node| world.machine(&name(node))).collect();
     let active: Rc<RefCell<Vec<i32>>> = Rc::default();
@@ -362,11 +364,11 @@ fn a_controller_that_stops_lets_another_lead_at_once() {
     world.run_until(5 * SECOND, |_| active.borrow().len() == 1).unwrap();
     world.run_for(SECOND);
     stop.set(true);
-    // Far less than an election takes.
+    // The limit is shorter than the election timeout.
     world.run_until(Duration::from_millis(250), |_| active.borrow().len() == 2).unwrap();
 }
 
-/// Empties the folder of a node that does not run.
+/// Deletes the metadata directory of a stopped node.
 fn wipe(quorum: &Quorum, node: i32) {
     let machine = &quorum.machines[&node];
     machine.up();
@@ -374,7 +376,7 @@ fn wipe(quorum: &Quorum, node: i32) {
 }
 
 #[test]
-fn a_controller_with_an_empty_folder_takes_part_again_once_all_others_are_there() {
+fn wiped_controller_rejoins_when_all_others_are_up() {
     let mut quorum = Quorum::started(6);
     quorum.progress(20, 5 * SECOND);
     let lost = (3..6).find(|node| Some(*node) != quorum.active(SECOND)).unwrap();
@@ -382,7 +384,7 @@ fn a_controller_with_an_empty_folder_takes_part_again_once_all_others_are_there(
     wipe(&quorum, lost);
     quorum.start(lost);
     quorum.world.run_for(5 * SECOND);
-    // It counts: without the active controller the two others are a majority.
+    // The wiped node votes again, so it forms a majority with the other follower.
     let active = quorum.active(SECOND).unwrap();
     quorum.crash(active, Crash::Kill);
     quorum.progress(20, 3 * SECOND);
@@ -390,12 +392,12 @@ fn a_controller_with_an_empty_folder_takes_part_again_once_all_others_are_there(
 }
 
 #[test]
-fn a_controller_with_an_empty_folder_elects_nobody_who_lacks_what_it_had_confirmed() {
+fn wiped_controller_cannot_elect_node_missing_committed_entries() {
     let mut quorum = Quorum::started(7);
     quorum.progress(20, 5 * SECOND);
     let active = quorum.active(SECOND).unwrap();
     let others: Vec<i32> = (3..6).filter(|node| *node != active).collect();
-    // One does not hear of what the other confirms.
+    // One follower misses the entries that the other acknowledges.
     quorum.crash(others[0], Crash::Kill);
     quorum.progress(20, 5 * SECOND);
     quorum.crash(active, Crash::Kill);
@@ -404,12 +406,12 @@ fn a_controller_with_an_empty_folder_elects_nobody_who_lacks_what_it_had_confirm
     quorum.start(others[0]);
     quorum.start(others[1]);
     quorum.world.run_for(10 * SECOND);
-    assert!(quorum.history.active.borrow().is_empty(), "a majority without the last topics leads");
+    assert!(quorum.history.active.borrow().is_empty(), "a node without the latest topics was elected");
     quorum.finish();
 }
 
 #[test]
-fn other_voters_than_the_log_was_begun_by_are_refused() {
+fn changed_voter_set_is_rejected() {
     let world = World::new(8);
     let machine = world.machine(&name(3));
     let opened = world.block_on(&machine, 10 * SECOND, async {
@@ -423,7 +425,7 @@ fn other_voters_than_the_log_was_begun_by_are_refused() {
     assert!(matches!(opened.unwrap(), Some(OpenError::Voters { .. })));
 }
 
-/// Any node may be killed, lose its power, or be cut off, at any time, all of them at once too.
+/// Runs a simulation with random crashes, power losses and network partitions, which can hit all nodes at once.
 fn fault_run(seed: u64) -> u64 {
     let mut quorum = Quorum::started(seed);
     let mut random = quorum.world.random();
@@ -447,15 +449,15 @@ fn fault_run(seed: u64) -> u64 {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_whatever_happens_to_three_controllers() {
+fn random_faults_lose_no_acknowledged_command() {
     run_seeds(20, |seed| {
         fault_run(seed);
     });
 }
 
 #[test]
-fn a_leader_that_lost_entries_with_its_power_writes_no_others_in_their_place() {
-    // It led again in the same term, and two nodes applied different entries of one index.
+fn leader_does_not_overwrite_entries_lost_in_power_failure() {
+    // With this seed, the leader once resumed its term and two nodes applied different entries at the same index.
     fault_run(1133);
 }
 

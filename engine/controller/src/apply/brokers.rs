@@ -1,7 +1,7 @@
-//! Registration, fencing, unfencing, shutdown and removal of brokers.
+//! Broker registration, fencing, unfencing, controlled shutdown and removal.
 //!
-//! Everything that a broker loses or gets with its change stands in the same entry, so no image shows a fenced leader
-//! or a new process leading in an old epoch. Pure.
+//! The partition changes that follow from a broker's state change are part of the same log entry. No image therefore
+//! shows a fenced leader, or a restarted broker that leads in its old leader epoch. This module performs no I/O.
 
 use sakia_io::planted::{Planted, is_planted};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionIndex};
@@ -17,7 +17,7 @@ use crate::image::{BrokerImage, Image, IsrMember, Run, Standing};
 use crate::limits::{BROKER_IDS_MAX, BROKERS_MAX, REGISTRATION_ITEMS_MAX, TEXT_BYTES_MAX};
 use crate::read_replica::is_read_replica;
 
-/// Registers a process. The same process may register again and keeps its epoch.
+/// Registers a broker. A process that registers again keeps its broker epoch, unless that epoch is retired.
 pub(super) fn register(
     image: &Image,
     index: MetadataIndex,
@@ -26,7 +26,9 @@ pub(super) fn register(
     check_bounds(image, command)?;
     let reads_only = is_read_replica(&command.features);
     if reads_only && image.partitions().any(|(_, partition)| partition.replicas.contains(&command.broker)) {
-        return Err(CommandError::InvalidRequest { reason: "a read replica has partitions assigned to it" });
+        return Err(CommandError::InvalidRequest {
+            reason: "a broker with assigned partitions cannot register as a read replica",
+        });
     }
     let known = image.brokers.get(&command.broker);
     let is_same = |known: &&BrokerImage| known.incarnation == command.incarnation;
@@ -47,7 +49,7 @@ pub(super) fn register(
         match folders {
             Folders::Known if !partition.is_eligible(broker) => None,
             Folders::Known if clean => Some(Happening::CleanReturn { member }),
-            // Also where it was not in sync: it must not pass for a replica that holds something.
+            // A replica outside the ISR is also marked as wiped, so that an unclean election does not prefer it.
             Folders::New if !partition.replicas.contains(&broker) => None,
             _ => Some(Happening::UncleanReturn { broker, folders }),
         }
@@ -109,8 +111,10 @@ pub(super) fn assign_metadata_partition(
     Ok(metadata_partition(image, broker).into_iter().collect())
 }
 
-/// Rule: R3. A stop under the same kernel boot is clean because completed writes outlive the process; in both cases
-/// only if every log folder is still there.
+/// Returns whether the broker still has every record that it wrote before it restarted (R3).
+///
+/// That is the case after a clean shutdown, and after a crash within the same kernel boot, because completed writes
+/// outlive the process. Both cases require all previous log directories to be present.
 fn is_clean(known: &BrokerImage, command: &RegisterBroker) -> bool {
     let stopped = command.previous_broker_epoch == Some(known.epoch);
     let same_boot = !known.boot_id.is_zero() && known.boot_id == command.boot_id;
@@ -124,8 +128,10 @@ fn folders(known: &BrokerImage, command: &RegisterBroker) -> Folders {
     }
 }
 
-/// Whoever leads next seals the stream of a fenced process that had runs in it, so that epoch never serves again: the broker
-/// registers anew. Rule: R15.
+/// Returns whether the broker's current epoch can never be unfenced (R15).
+///
+/// When a broker with WAL epochs is fenced, the next leader seals its WAL stream. The broker must register again to get
+/// a new broker epoch and a new stream.
 fn is_over(image: &Image, broker: BrokerId, known: &BrokerImage) -> bool {
     let is_its = |run: &Run| run.broker == broker && run.broker_epoch == known.epoch;
     known.is_fenced() && image.partitions().any(|(_, partition)| partition.runs.iter().any(is_its))
@@ -138,8 +144,10 @@ fn take_away(image: &Image, broker: BrokerId, epoch: BrokerEpoch, to: Standing) 
     events
 }
 
-/// Its leaderships go to others. It stays in the ISRs until it is fenced: whoever leads now may be dead already, and then
-/// the one that stops is the last that holds what was acknowledged.
+/// Moves leaderships away from a broker that begins a controlled shutdown.
+///
+/// The broker stays in the ISRs until it is fenced. The new leader may already be dead, in which case the stopping
+/// broker is the last replica with all acknowledged records.
 fn stop_leading(image: &Image, broker: BrokerId, epoch: BrokerEpoch) -> Vec<Event> {
     let brokers = Brokers::with(image, broker, epoch, Standing::ShuttingDown);
     let mut events = vec![standing(broker, epoch, Standing::ShuttingDown)];
@@ -151,7 +159,7 @@ fn stop_leading(image: &Image, broker: BrokerId, epoch: BrokerEpoch) -> Vec<Even
 
 fn leave(image: &Image, brokers: &Brokers<'_>, broker: BrokerId) -> Vec<Event> {
     settle_all(image, brokers, |_, partition| {
-        // A partition without a leader may have waited for the one that leaves.
+        // A leaderless partition may have been waiting for this broker, so its election runs again.
         let waits = partition.leader.is_none() && partition.replicas.contains(&broker);
         let without = partition.in_isr(broker).then_some(broker);
         (waits || without.is_some()).then_some(Happening::Brokers { without })
@@ -182,12 +190,14 @@ fn registered(command: &RegisterBroker, epoch: BrokerEpoch, standing: Standing) 
     })
 }
 
-/// Rule: R24: numbers are dense although broker ids have gaps, and stay for ever.
+/// Assigns the broker a partition of the WAL metadata topic unless it has one (R24).
+///
+/// Partition numbers are consecutive even if broker IDs have gaps, and an assignment is permanent.
 fn metadata_partition(image: &Image, broker: BrokerId) -> Option<Event> {
     if image.metadata_partitions.contains_key(&broker) {
         return None;
     }
-    let number = i32::try_from(image.metadata_partitions.len()).expect("bounded by the registrations ever made");
+    let number = i32::try_from(image.metadata_partitions.len()).expect("the count is bounded by BROKER_IDS_MAX");
     let partition = PartitionIndex::new(number);
     Some(Event::MetadataPartitionAssigned(MetadataPartitionAssigned { broker, partition }))
 }
@@ -203,11 +213,14 @@ fn check_bounds(image: &Image, command: &RegisterBroker) -> Result<(), CommandEr
     }
     let items = [command.listeners.len(), command.log_folders.len(), command.features.len()];
     if items.into_iter().any(|count| count > REGISTRATION_ITEMS_MAX) {
-        return Err(CommandError::TooMany { what: "items of a registration", max: REGISTRATION_ITEMS_MAX });
+        return Err(CommandError::TooMany {
+            what: "listeners, log directories or features in a registration",
+            max: REGISTRATION_ITEMS_MAX,
+        });
     }
     let hosts = command.listeners.iter().flat_map(|listener| [&listener.name, &listener.host]);
     if hosts.chain(&command.rack).chain(command.features.keys()).any(|text| text.len() > TEXT_BYTES_MAX) {
-        return Err(CommandError::TooMany { what: "bytes of text", max: TEXT_BYTES_MAX });
+        return Err(CommandError::TooMany { what: "bytes in a string", max: TEXT_BYTES_MAX });
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! Changes of dynamic configuration.
+//! Dynamic configuration changes.
 //!
-//! Incremental operations are resolved here, in log order, so that two of them at once both take effect. Where
-//! min.insync.replicas changes, the eligible replicas are settled in the same entry: an ELR that outlived the setting
-//! under which its members left the ISR could elect a replica without acknowledged records. Pure.
+//! Incremental operations are resolved here, in log order, so that concurrent operations both take effect. A change of
+//! `min.insync.replicas` updates the eligible leader replicas (ELR) in the same entry. Otherwise a stale ELR could
+//! elect a replica that is missing acknowledged records. This module performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -53,16 +53,18 @@ fn check(image: &Image, resource: &ConfigResource, changes: &[ConfigChange]) -> 
         ConfigResource::Topic(id) if image.topic(id).is_none() => {
             return Err(CommandError::UnknownTopicId { topic_id: *id });
         }
-        // The controller must know the value that a leader uses, or its ELR is wrong.
+        // The ELR is only correct if the controller and the leader use the same value.
         ConfigResource::Broker(_) if changes.iter().any(|change| decides_eligibility(&change.name)) => {
-            return Err(CommandError::InvalidConfig { reason: "min.insync.replicas cannot be set for one broker" });
+            return Err(CommandError::InvalidConfig {
+                reason: "min.insync.replicas cannot be set for an individual broker",
+            });
         }
         _ => {}
     }
     let mut names = BTreeSet::new();
     for change in changes {
         if !names.insert(&change.name) {
-            return Err(CommandError::InvalidRequest { reason: "an entry is changed twice" });
+            return Err(CommandError::InvalidRequest { reason: "duplicate configuration key" });
         }
         let positive = change.value.trim().parse::<u16>().is_ok_and(|number| number > 0);
         if decides_eligibility(&change.name) && change.operation != ConfigOperation::Delete && !positive {

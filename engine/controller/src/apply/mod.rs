@@ -1,11 +1,9 @@
-//! What a command does at its place in the log: events, or a refusal.
+//! Validates a committed command against the image and turns it into metadata events or a rejection.
 //!
-//! Path: from a committed entry to the image and to every broker. Read `mod.rs`, then `brokers`, `topics`,
-//! `partitions`, `runs`, `configs`.
+//! Commands are validated only here, in log order. A controller that has been deposed, or that acted on a stale image,
+//! therefore cannot commit a wrong decision.
 //!
-//! A command is checked here and nowhere else, in log order, so a controller that was deposed, or that decided on an
-//! old image, cannot get a wrong decision into the log. Invariant: the result depends on image, index and command only.
-//! Pure.
+//! The result depends only on the image, the log index and the command. This module performs no I/O.
 
 mod brokers;
 mod configs;
@@ -27,12 +25,12 @@ use crate::event::{ControllerActivated, Event, PartitionChanged, ProducerIdsAllo
 use crate::image::{Image, PartitionImage, TopicImage};
 use crate::limits::{LOST_EPOCHS_MAX, PRODUCER_ID_BLOCK};
 
-/// What an accepted command does.
+/// The result of an accepted command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// Changes of the image, in order.
+    /// The changes to the image, in order.
     pub events: Vec<Event>,
-    /// Items of a list command (`AlterPartition`, `ElectLeaders`, `HandOver`) that were refused: place in the list, and why.
+    /// The rejected items of a batch command such as `AlterPartition`, each with its index in the batch.
     pub refused: Vec<(usize, CommandError)>,
 }
 
@@ -42,10 +40,10 @@ impl From<Vec<Event>> for Decision {
     }
 }
 
-/// Decides a proposal; the proposer's controller epoch must be the present one.
+/// Checks the proposer's controller epoch and then evaluates the command.
 ///
 /// # Errors
-/// `NotController` for another epoch; else as `decide`.
+/// [`CommandError::NotController`] if the proposal has a different controller epoch, or any error of [`decide`].
 pub fn decide_proposal(image: &Image, index: MetadataIndex, proposal: &Proposal) -> Result<Decision, CommandError> {
     let activates = matches!(proposal.command, Command::ActivateController(_));
     if !activates && proposal.controller_epoch != image.controller_epoch {
@@ -54,10 +52,10 @@ pub fn decide_proposal(image: &Image, index: MetadataIndex, proposal: &Proposal)
     decide(image, index, &proposal.command)
 }
 
-/// Decides a command that stands at `index` of the log.
+/// Evaluates the command at log position `index`.
 ///
 /// # Errors
-/// Why it is refused; nothing changes then.
+/// The reason why the command is rejected. A rejected command changes nothing.
 pub fn decide(image: &Image, index: MetadataIndex, command: &Command) -> Result<Decision, CommandError> {
     match command {
         Command::ActivateController(command) => Ok(activate(image, command).into()),
@@ -93,12 +91,14 @@ fn activate(image: &Image, command: &ActivateController) -> Vec<Event> {
     })]
 }
 
-/// What was decided behind the end of this log is not known, so nothing that names something for good is used twice: names of
-/// objects hold the incarnation, and leader epochs and producer ids go on far above those that may have been given out.
+/// Starts a new incarnation after the metadata log was restored from an older copy.
+///
+/// Decisions made after the end of this copy are unknown, so no permanent identifier may be reused. Object keys contain
+/// the new incarnation, and leader epochs and producer IDs skip far beyond any that may have been issued.
 fn begin_incarnation(image: &Image, command: &BeginIncarnation) -> Result<Vec<Event>, CommandError> {
     let &BeginIncarnation { before, incarnation } = command;
     if before != image.incarnation || incarnation == before {
-        return Err(CommandError::InvalidRequest { reason: "another incarnation has begun" });
+        return Err(CommandError::InvalidRequest { reason: "a newer incarnation has already started" });
     }
     let controller = image.controller_id.ok_or(CommandError::NotController)?;
     let mut events = vec![Event::ControllerActivated(ControllerActivated {
@@ -140,7 +140,7 @@ fn allocate_producer_ids(image: &Image, command: &AllocateProducerIds) -> Result
     })])
 }
 
-/// Settles every partition for which `happening` says that something happens, in order of key.
+/// Updates every partition for which `trigger` returns a trigger, in key order.
 fn settle_all(
     image: &Image,
     brokers: &Brokers<'_>,

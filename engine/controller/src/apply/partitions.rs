@@ -1,6 +1,6 @@
-//! Changes of single partitions: the ISR and the next leader by the present one, elections by an administrator or a plan.
+//! Per-partition commands: ISR changes and leadership transfers by the leader, and requested leader elections.
 //!
-//! Source: Kafka's checks of AlterPartition, in its order, with KIP-903. Pure.
+//! `AlterPartition` is validated with Kafka's checks, in Kafka's order, including KIP-903. This module performs no I/O.
 
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionEpoch, PartitionKey};
 
@@ -33,8 +33,9 @@ pub(super) fn hand_over(image: &Image, command: &HandOver) -> Result<Decision, C
     Ok(each(keys, |place| hand_over_one(image, broker, partitions.get(place).expect("one partition per key"))))
 }
 
-/// Decides each item for itself. A partition named twice is refused the second time: its second item was made without
-/// the result of the first.
+/// Evaluates each item of a batch independently.
+///
+/// A second item for the same partition is rejected, because it was built without knowing the result of the first.
 pub(super) fn each(
     keys: impl Iterator<Item = PartitionKey>,
     mut decide: impl FnMut(usize) -> Result<Option<Event>, CommandError>,
@@ -42,7 +43,7 @@ pub(super) fn each(
     let mut decision = Decision::default();
     let mut seen = std::collections::BTreeSet::new();
     for (place, key) in keys.enumerate() {
-        let twice = Err(CommandError::InvalidRequest { reason: "a partition is named twice" });
+        let twice = Err(CommandError::InvalidRequest { reason: "duplicate partition in request" });
         match if seen.insert(key) { decide(place) } else { twice } {
             Ok(event) => decision.events.extend(event),
             Err(error) => decision.refused.push((place, error)),
@@ -70,7 +71,8 @@ fn hand_over_one(image: &Image, broker: BrokerId, handed: &HandedOver) -> Result
         return Err(CommandError::IneligibleReplica { broker: to });
     }
     let mut left = before.clone();
-    // The sender's stream goes on with other partitions, and is not sealed for this one: it says itself where the run ends.
+    // The sender keeps using its WAL stream for other partitions, so the stream is not sealed. The sender reports the
+    // end of the WAL epoch instead.
     if let Some(run) = left.runs.last_mut().filter(|run| run.leader_epoch == leader_epoch) {
         run.end = Some(end);
     }
@@ -78,14 +80,14 @@ fn hand_over_one(image: &Image, broker: BrokerId, handed: &HandedOver) -> Result
     Ok(after.map(|partition| changed(key, partition)))
 }
 
-/// Whether the sender leads, and has seen the present record.
+/// Checks that the sender is the leader and has seen the current partition state.
 pub(super) fn check_epochs(
     sender: BrokerId,
     (leader_epoch, partition_epoch): (LeaderEpoch, PartitionEpoch),
     before: &PartitionImage,
 ) -> Result<(), CommandError> {
     if leader_epoch > before.leader_epoch || partition_epoch > before.partition_epoch {
-        return Err(CommandError::NotController); // the sender knows more than this image
+        return Err(CommandError::NotController); // The sender has newer metadata than this controller.
     }
     if leader_epoch < before.leader_epoch {
         return Err(CommandError::FencedLeaderEpoch);
@@ -108,20 +110,20 @@ fn check_isr(
     let invalid = |reason| Err(CommandError::InvalidRequest { reason });
     let members = || change.isr.iter().map(|member| member.broker);
     if members().enumerate().any(|(place, broker)| members().take(place).any(|earlier| earlier == broker)) {
-        return invalid("a broker is named twice");
+        return invalid("duplicate broker in the proposed ISR");
     }
     if !members().all(|broker| before.replicas.contains(&broker)) {
-        return invalid("the wanted ISR has a broker that is no replica");
+        return invalid("the proposed ISR contains a broker that is not a replica");
     }
     if !members().any(|broker| broker == command.broker) {
-        return invalid("the wanted ISR lacks the leader");
+        return invalid("the proposed ISR does not contain the leader");
     }
     if change.recovery == LeaderRecovery::Recovering {
         if before.recovery == LeaderRecovery::Recovered {
-            return invalid("recovery cannot begin without an election");
+            return invalid("the leader recovery state cannot change from RECOVERED to RECOVERING");
         }
         if change.isr.len() > 1 {
-            return invalid("a recovering leader is alone in its ISR");
+            return invalid("the ISR of a recovering leader must contain only the leader");
         }
     }
     let eligible = |broker, epoch| image.broker_at(broker, epoch).is_some_and(crate::image::BrokerImage::is_active);
@@ -142,7 +144,7 @@ fn elect_one(image: &Image, key: &PartitionKey, election: Election) -> Result<Op
             }
             let available = first.filter(|&to| before.in_isr(to) && brokers.candidate(to).is_some());
             let to = available.ok_or(CommandError::PreferredLeaderNotAvailable)?;
-            // Only the leader knows what it has acknowledged (R15).
+            // The leader performs the transfer, because only it knows which records it has acknowledged (R15).
             Ok(Some(LeaderWanted { key: *key, leader_epoch: before.leader_epoch, to }.into()))
         }
         Election::Unclean => {

@@ -1,8 +1,12 @@
-//! Runs: from which object on, and from which offset on, a leadership is held by a stream in the bucket; and who confirms acks=all.
+//! Commands for WAL epochs and acknowledgement modes (`remote.wal.ack`).
 //!
-//! Where objects confirm, a leader appends only once its run stands here, so nothing is acknowledged in an epoch that a successor does
-//! not know of (R14). Where replicas confirm and objects are to, the leader opens a run in the midst of its epoch, and acknowledges
-//! what both have; nobody relies on the run before the leader says that it reaches down to the log start (R19). Pure.
+//! A WAL epoch records the first object and first offset from which a leader's WAL stream holds a partition's records.
+//! With object acknowledgement, a leader appends only after its WAL epoch is committed, so a successor knows every
+//! epoch in which records were acknowledged (R14).
+//!
+//! To switch from replica to object acknowledgement, the leader opens a WAL epoch in the middle of its leader epoch and
+//! acknowledges only records that both the ISR and the object store have. Nothing relies on that WAL epoch until the
+//! leader reports that it extends down to the log start offset (R19). This module performs no I/O.
 
 use sakia_io::planted::{Planted, is_planted};
 use sakia_protocol::ids::{BrokerId, Offset};
@@ -21,10 +25,10 @@ pub(super) fn open(image: &Image, command: &OpenRun) -> Result<Decision, Command
     let found = image.broker_at(broker, broker_epoch).filter(|found| !found.is_fenced());
     found.ok_or(CommandError::StaleBrokerEpoch { broker })?;
     if incarnation != image.incarnation {
-        return Err(CommandError::InvalidRequest { reason: "the stream is of another incarnation" });
+        return Err(CommandError::InvalidRequest { reason: "the WAL stream belongs to a different incarnation" });
     }
     let keys = runs.iter().map(|run| run.key);
-    Ok(each(keys, |place| open_one(image, command, runs.get(place).expect("one run per key"))))
+    Ok(each(keys, |place| open_one(image, command, runs.get(place).expect("one WAL epoch per key"))))
 }
 
 pub(super) fn switch(image: &Image, command: &SwitchAck) -> Result<Decision, CommandError> {
@@ -36,7 +40,9 @@ pub(super) fn switch(image: &Image, command: &SwitchAck) -> Result<Decision, Com
 
 pub(super) fn take_over(image: &Image, command: &TakeOver) -> Decision {
     let rows = &command.partitions;
-    each(rows.iter().map(|row| row.key), |place| take_over_one(image, rows.get(place).expect("one row per key")))
+    each(rows.iter().map(|row| row.key), |place| {
+        take_over_one(image, rows.get(place).expect("one reassignment per key"))
+    })
 }
 
 pub(super) fn set_floor(image: &Image, command: &StreamFloor) -> Result<Vec<Event>, CommandError> {
@@ -44,7 +50,7 @@ pub(super) fn set_floor(image: &Image, command: &StreamFloor) -> Result<Vec<Even
     let found = image.broker_at(broker, broker_epoch).filter(|found| !found.is_fenced());
     found.ok_or(CommandError::StaleBrokerEpoch { broker })?;
     let known = image.floors.get(&(broker, broker_epoch)).copied().unwrap_or(0);
-    // An older one comes late: what was deleted stays deleted.
+    // A delayed request must not lower the floor, because the objects below it may already be deleted.
     let raised = (floor > known).then_some(Event::StreamFloorSet(StreamFloorSet { broker, broker_epoch, floor }));
     Ok(raised.into_iter().collect())
 }
@@ -62,10 +68,11 @@ fn open_one(image: &Image, command: &OpenRun, new: &NewRun) -> Result<Option<Eve
         return invalid("the sender is not the leader");
     }
     if (before.wal_ack, topic.wal_ack()) == (WalAck::Replica, WalAck::Replica) {
-        return invalid("replicas acknowledge this topic");
+        return invalid("the topic uses remote.wal.ack=replica");
     }
     if before.open_run().is_some() {
-        // Sent again because its answer was lost, or because the bucket is needed for less than before. What was opened first stands.
+        // The leader is retrying after a lost response, or reporting that less of the WAL is needed. The WAL epoch that
+        // is already open stays as it is.
         let mut partition = before.clone();
         partition.log_start = before.log_start.max(new.log_start);
         forget_passed(&mut partition.runs, new);
@@ -76,7 +83,7 @@ fn open_one(image: &Image, command: &OpenRun, new: &NewRun) -> Result<Option<Eve
     let mut partition = before.clone();
     partition.log_start = new.log_start;
     if before.wal_ack == WalAck::Replica {
-        // What earlier leaders put there was not joined to what this one has.
+        // The WAL epochs of previous leaders were never verified to be contiguous with this leader's log.
         partition.runs.clear();
     }
     if before.recovery == LeaderRecovery::Recovering {
@@ -84,9 +91,9 @@ fn open_one(image: &Image, command: &OpenRun, new: &NewRun) -> Result<Option<Eve
         partition.recovery = LeaderRecovery::Recovered;
     }
     if partition.runs.last().is_some_and(|last| new.start < last.end.unwrap_or(last.start)) {
-        return invalid("a run does not begin below the end of the one before it");
+        return invalid("a WAL epoch cannot start below the end of the previous one");
     }
-    // A leadership of which the bucket holds nothing leaves no trace: brokers that start over and over do not fill the list.
+    // Drop empty WAL epochs, so that a broker in a restart loop does not fill the list.
     partition.runs.retain(|run| run.start < new.start);
     partition.runs.push(Run {
         bucket: command.bucket,
@@ -100,22 +107,20 @@ fn open_one(image: &Image, command: &OpenRun, new: &NewRun) -> Result<Option<Eve
     });
     forget_passed(&mut partition.runs, new);
     if partition.runs.len() > RUNS_MAX {
-        return Err(CommandError::TooMany {
-            what: "leaders of a partition whose records only the bucket holds",
-            max: RUNS_MAX,
-        });
+        return Err(CommandError::TooMany { what: "WAL epochs for one partition", max: RUNS_MAX });
     }
     partition.partition_epoch = before.partition_epoch.next();
     Ok(Some(changed(new.key, partition)))
 }
 
-/// A run that ends where the log starts, or lies in the slow store, holds nothing that is still asked for.
+/// Removes the WAL epochs whose records are all below the log start offset or in tiered storage.
 fn forget_passed(runs: &mut Vec<Run>, new: &NewRun) {
     let needed = runs.iter().skip(1).position(|next| next.start > new.elsewhere.max(new.log_start));
     runs.drain(..needed.unwrap_or(runs.len() - 1));
 }
 
-/// The bucket lacks something, and an unclean leader goes on there: nobody asks for what lies behind it any more.
+/// Truncates the WAL epochs at `end`, where an uncleanly elected leader resumes because later records are missing from
+/// the object store.
 fn end_runs(runs: &mut Vec<Run>, end: Offset) {
     runs.retain(|run| run.start < end);
     if let Some(last) = runs.last_mut() {
@@ -123,8 +128,10 @@ fn end_runs(runs: &mut Vec<Run>, end: Offset) {
     }
 }
 
-/// An unclean election where objects confirm: the leader cannot open its run, and is to go on without what the bucket lacks. Its epoch is
-/// another one, so it begins anew. `None` if it does not wait. Rule: R18.
+/// Performs an unclean election for an object-acknowledged partition whose leader cannot finish WAL recovery (R18).
+///
+/// The leader gets a new leader epoch, restarts recovery and skips the records that are missing from the object store.
+/// Returns `None` if the leader is not waiting for WAL recovery.
 pub(super) fn without_missing(before: &PartitionImage) -> Option<PartitionImage> {
     let is_opening = before.leader.is_some() && before.open_run().is_none() && !before.runs.is_empty();
     let waits = before.wal_ack == WalAck::Object && is_opening && before.recovery == LeaderRecovery::Recovered;
@@ -141,25 +148,27 @@ fn switch_one(image: &Image, broker: BrokerId, switch: &AckSwitch) -> Result<Opt
     let (topic, before) = find(image, &switch.key)?;
     check_epochs(broker, (switch.leader_epoch, switch.partition_epoch), before)?;
     if Brokers::now(image).candidate(broker).is_none() {
-        // It is about to stop: where replicas confirm, another one would have to lead at once.
+        // The broker is shutting down. With replica acknowledgement, it would have to give up leadership immediately.
         return Err(CommandError::IneligibleReplica { broker });
     }
     if topic.wal_ack() != switch.to {
-        return invalid("remote.wal.ack of the topic says something else");
+        return invalid("the requested mode does not match the topic's remote.wal.ack");
     }
     let mut partition = before.clone();
     match switch.to {
         WalAck::Object => {
             let covers = before.open_run().is_some_and(|run| run.start <= switch.log_start);
             if !covers && !is_planted(Planted::SwitchedUncovered) {
-                return invalid("the bucket does not hold the log from its start on");
+                return invalid("the remote WAL does not cover the log from its start offset");
             }
-            // What retention took before it was put is missing there, and is not asked for.
+            // Records that retention deleted before they were uploaded are not in the WAL, so recovery must not expect
+            // them.
             for run in &mut partition.runs {
                 run.start = run.start.max(switch.log_start);
             }
         }
-        // Every member of this ISR has what was acknowledged; who had left it lacks what objects alone confirmed.
+        // Every ISR member has all acknowledged records. ELR members may be missing records that only the object store
+        // acknowledged.
         WalAck::Replica => {
             partition.runs.clear();
             partition.log_start = Offset::ZERO;
@@ -185,9 +194,12 @@ fn take_over_one(image: &Image, taken: &TakenOver) -> Result<Option<Event>, Comm
         return Err(CommandError::ElectionNotNeeded);
     }
     if before.wal_ack == WalAck::Replica {
-        return Err(CommandError::InvalidRequest { reason: "only its replicas have the partition" });
+        return Err(CommandError::InvalidRequest {
+            reason: "a partition with remote.wal.ack=replica cannot be recovered from the object store",
+        });
     }
-    let unknown = CommandError::InvalidAssignment { reason: "the first broker is not live, or a read replica" };
+    let unknown =
+        CommandError::InvalidAssignment { reason: "the first replica is not an active broker or is a read replica" };
     let is_replica = |broker: &&BrokerId| image.brokers.get(broker).is_some_and(|found| !found.is_read_replica());
     let first = taken.replicas.first().filter(is_replica);
     let leader = first.and_then(|&first| Brokers::now(image).candidate(first)).ok_or(unknown)?;

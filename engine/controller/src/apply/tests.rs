@@ -1,4 +1,4 @@
-//! The rules, one test each, and two claims over random commands.
+//! Tests each command rule, the image invariants under random commands, and the binary formats.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::read_replica::READ_REPLICA_FEATURE;
 
 mod runs;
 
-/// An image and the index of its next command.
+/// A metadata image to which tests apply commands.
 #[derive(Clone)]
 struct Cluster {
     image: Image,
@@ -55,7 +55,7 @@ fn registration(broker: i32, process: u8) -> RegisterBroker {
 }
 
 impl Cluster {
-    /// Brokers 1, 2, ... registered and active.
+    /// Creates a cluster with `count` active brokers, numbered from 1.
     fn with_brokers(count: i32) -> Self {
         let mut cluster = Self { image: Image::default() };
         let activation =
@@ -92,7 +92,7 @@ impl Cluster {
         self.apply(UnfenceBroker { broker: id(broker), broker_epoch }).unwrap()
     }
 
-    /// Topic 1 with these replicas.
+    /// Creates topic 1 with the given replica assignments.
     fn create(&mut self, assignments: &[&[i32]]) {
         self.create_with(assignments, &[]);
     }
@@ -119,7 +119,7 @@ impl Cluster {
         self.partition().leader_epoch.get()
     }
 
-    /// The change that the present leader would send for this ISR.
+    /// Builds the request that the current leader would send to set this ISR.
     fn change(&self, isr: &[i32]) -> AlterPartition {
         let partition = self.partition();
         let leader = partition.leader.unwrap();
@@ -137,7 +137,7 @@ impl Cluster {
         }
     }
 
-    /// What the present leader sends when this broker is to lead.
+    /// Builds the request that the current leader would send to transfer leadership to `to`.
     fn hand_over(&self, to: i32) -> HandOver {
         let partition = self.partition();
         let leader = partition.leader.unwrap();
@@ -157,7 +157,7 @@ impl Cluster {
         decision.refused.into_iter().next().unwrap().1
     }
 
-    /// The process of a broker dies and another one registers.
+    /// Fences a broker and registers a new process with the same ID.
     fn restart(&mut self, broker: i32, change: impl FnOnce(&mut RegisterBroker)) {
         self.fence(broker);
         let mut command = registration(broker, 100);
@@ -177,7 +177,7 @@ fn activation_raises_the_controller_epoch_and_keeps_the_cluster_id() {
 }
 
 #[test]
-fn a_new_incarnation_uses_no_epoch_or_producer_id_that_may_have_been_given_out() {
+fn new_incarnation_skips_epochs_and_producer_ids_that_may_have_been_issued() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     let (before, after) = (cluster.image.incarnation, Uuid::from_bytes([77; 16]));
@@ -188,18 +188,18 @@ fn a_new_incarnation_uses_no_epoch_or_producer_id_that_may_have_been_given_out()
     assert_eq!((cluster.leader_epoch(), cluster.leader()), (old + 65_536, leader));
     assert_eq!(cluster.image.next_producer_id, producer_id + 65_536_000);
     let again = cluster.apply(BeginIncarnation { before, incarnation: Uuid::from_bytes([78; 16]) });
-    assert_eq!(again.unwrap_err().code(), 42, "two brokers that say it at once begin one");
+    assert_eq!(again.unwrap_err().code(), 42, "concurrent requests start only one incarnation");
     assert_eq!(cluster.image.incarnation, after);
 }
 
 #[test]
-fn a_read_replica_gets_no_partition_and_nobody_becomes_one_who_has_some() {
+fn read_replica_and_partition_assignment_are_mutually_exclusive() {
     let mut cluster = Cluster::with_brokers(2);
     let features = BTreeMap::from([(READ_REPLICA_FEATURE.to_owned(), FeatureRange { min: 1, max: 1 })]);
     let reader = |broker, process| RegisterBroker { features: features.clone(), ..registration(broker, process) };
     cluster.apply(reader(3, 3)).unwrap();
     cluster.unfence(3);
-    assert!(!cluster.image.metadata_partitions.contains_key(&id(3)), "it tells of no objects");
+    assert!(!cluster.image.metadata_partitions.contains_key(&id(3)), "a read replica uploads no WAL objects");
     assert_eq!(cluster.image.read_replicas().collect::<Vec<_>>(), [id(3)]);
     let assignments = vec![vec![id(1), id(3)]];
     let (topic_id, name, configs) = (topic_id(1), "orders".to_owned(), BTreeMap::new());
@@ -211,11 +211,11 @@ fn a_read_replica_gets_no_partition_and_nobody_becomes_one_who_has_some() {
     cluster.fence(3);
     assert_eq!(cluster.image.read_replicas().count(), 0);
     cluster.apply(registration(3, 101)).unwrap();
-    assert_eq!(cluster.image.metadata_partitions[&id(3)].get(), 2, "as any other broker, from now on");
+    assert_eq!(cluster.image.metadata_partitions[&id(3)].get(), 2, "the broker is now a regular broker");
 }
 
 #[test]
-fn a_proposal_of_a_deposed_controller_is_refused() {
+fn proposal_from_deposed_controller_is_rejected() {
     let cluster = Cluster::with_brokers(0);
     let proposal = |epoch| Proposal {
         controller_epoch: sakia_protocol::ids::ControllerEpoch::new(epoch),
@@ -246,7 +246,7 @@ fn the_same_process_may_register_again_and_keeps_its_epoch() {
 }
 
 #[test]
-fn another_process_cannot_register_while_the_first_is_unfenced() {
+fn duplicate_registration_is_rejected_while_broker_is_unfenced() {
     let mut cluster = Cluster::with_brokers(1);
     let refused = cluster.apply(registration(1, 2));
     assert_eq!(refused, Err(CommandError::DuplicateRegistration { broker: id(1) }));
@@ -254,7 +254,7 @@ fn another_process_cannot_register_while_the_first_is_unfenced() {
 }
 
 #[test]
-fn each_broker_gets_a_dense_metadata_partition_at_its_first_registration_for_ever() {
+fn wal_metadata_partitions_are_consecutive_and_permanent() {
     let mut cluster = Cluster::with_brokers(0);
     for broker in [7, 3, 50] {
         cluster.apply(registration(broker, 1)).unwrap();
@@ -275,13 +275,13 @@ fn fencing_moves_every_leadership_in_replica_order_in_one_entry() {
     let leaders: Vec<_> = cluster.image.partitions().map(|(_, partition)| partition.leader).collect();
     assert_eq!(leaders, [Some(id(3)), Some(id(2)), Some(id(2))]);
     let epochs: Vec<_> = cluster.image.partitions().map(|(_, partition)| partition.leader_epoch.get()).collect();
-    assert_eq!(epochs, [1, 0, 1], "a leader that stays keeps its epoch");
+    assert_eq!(epochs, [1, 0, 1], "an unchanged leader keeps its epoch");
     assert!(cluster.image.partitions().all(|(_, partition)| !partition.in_isr(id(1))));
     assert!(cluster.image.partitions().all(|(_, partition)| partition.partition_epoch.get() == 1));
 }
 
 #[test]
-fn the_last_in_sync_replica_stays_in_the_isr_without_leading_and_leads_again_when_it_is_back() {
+fn last_isr_member_stays_in_isr_when_fenced_and_leads_when_unfenced() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     cluster.fence(2);
@@ -297,7 +297,7 @@ fn the_last_in_sync_replica_stays_in_the_isr_without_leading_and_leads_again_whe
 }
 
 #[test]
-fn fencing_twice_changes_nothing_and_a_stale_epoch_is_refused() {
+fn fencing_is_idempotent_and_rejects_stale_broker_epoch() {
     let mut cluster = Cluster::with_brokers(1);
     cluster.fence(1);
     assert_eq!(cluster.fence(1).events, []);
@@ -319,7 +319,7 @@ fn a_controlled_shutdown_moves_leaderships_and_a_sole_replica_is_left_without_le
 }
 
 #[test]
-fn a_broker_that_stops_is_in_sync_until_it_is_fenced_so_that_the_death_of_its_successor_loses_nothing() {
+fn stopping_broker_stays_in_isr_until_fenced() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     let broker_epoch = cluster.epoch(1);
@@ -328,13 +328,13 @@ fn a_broker_that_stops_is_in_sync_until_it_is_fenced_so_that_the_death_of_its_su
     let mut alive = cluster.clone();
     alive.fence(1);
     assert_eq!((alive.isr(), alive.leader()), (vec![2], Some(2)));
-    // The successor had lost its power before, and nobody had noticed.
+    // The new leader had already lost power, but its session had not expired yet.
     cluster.fence(2);
     assert_eq!((cluster.isr(), cluster.leader()), (vec![1], None));
     cluster.fence(1);
     cluster.restart(2, |_| {});
     cluster.unfence(2);
-    assert_eq!((cluster.isr(), cluster.leader()), (vec![1], None), "an unclean return leads nothing");
+    assert_eq!((cluster.isr(), cluster.leader()), (vec![1], None), "a broker is not elected after an unclean restart");
     let broker_epoch = cluster.epoch(1);
     cluster.restart(1, |command| command.previous_broker_epoch = Some(broker_epoch));
     cluster.unfence(1);
@@ -342,8 +342,8 @@ fn a_broker_that_stops_is_in_sync_until_it_is_fenced_so_that_the_death_of_its_su
 }
 
 #[test]
-fn a_new_process_raises_the_leader_epoch_of_what_it_led() {
-    // Rule: R2: also when nobody else can lead, and the same broker leads again.
+fn broker_restart_bumps_leader_epoch() {
+    // R2 also applies when the same broker is the only candidate and is elected again.
     let mut cluster = Cluster::with_brokers(1);
     cluster.create(&[&[1]]);
     let before = cluster.leader_epoch();
@@ -358,7 +358,7 @@ fn a_new_process_raises_the_leader_epoch_of_what_it_led() {
 }
 
 #[test]
-fn a_stop_under_the_same_kernel_boot_is_clean_if_the_log_folders_are_there() {
+fn crash_in_same_kernel_boot_is_clean_if_log_dirs_are_present() {
     let boot = Uuid::from_bytes([5; 16]);
     for (folders_stand, expected) in [(true, LeaderRecovery::Recovered), (false, LeaderRecovery::Recovering)] {
         let mut cluster = Cluster::with_brokers(0);
@@ -377,26 +377,26 @@ fn a_stop_under_the_same_kernel_boot_is_clean_if_the_log_folders_are_there() {
 }
 
 #[test]
-fn an_unclean_return_leaves_every_isr_and_elr_and_the_last_eligible_one_leads_uncleanly() {
-    // Rule: R3.
+fn unclean_restart_removes_broker_from_isr_and_elr() {
+    // This test covers R3.
     let mut cluster = Cluster::with_brokers(2);
     cluster.create_with(&[&[1, 2]], &[("min.insync.replicas", "2")]);
     cluster.fence(2);
-    assert_eq!(cluster.partition().elr, [id(2)], "the high watermark stands while one of two is in sync");
+    assert_eq!(cluster.partition().elr, [id(2)], "the high watermark does not advance below min ISR");
     cluster.restart(2, |_| {});
     assert_eq!((cluster.isr(), cluster.partition().elr.len()), (vec![1], 0));
     cluster.restart(1, |_| {});
     assert_eq!((cluster.isr(), cluster.leader()), (vec![], None));
     assert_eq!(cluster.partition().last_known_leader, Some(id(1)));
     cluster.unfence(2);
-    assert_eq!(cluster.leader(), None, "only the last eligible one may lead");
+    assert_eq!(cluster.leader(), None, "only the last known leader can be elected");
     cluster.unfence(1);
     assert_eq!((cluster.isr(), cluster.leader()), (vec![1], Some(1)));
     assert_eq!(cluster.partition().recovery, LeaderRecovery::Recovering);
 }
 
 #[test]
-fn an_unclean_return_next_to_an_eligible_replica_hands_it_the_leadership() {
+fn elr_member_is_elected_after_unclean_restart_of_leader() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create_with(&[&[1, 2]], &[("min.insync.replicas", "2")]);
     cluster.fence(2);
@@ -407,7 +407,7 @@ fn an_unclean_return_next_to_an_eligible_replica_hands_it_the_leadership() {
     assert_eq!(cluster.partition().elr, []);
 }
 
-/// Partition 0 on brokers 1 and 2; 2 fell behind, then both died: only 1 was in sync.
+/// Creates partition 0 on brokers 1 and 2, both fenced, with only broker 1 in the ISR.
 fn with_a_dead_pair() -> Cluster {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
@@ -426,11 +426,11 @@ fn unclean(before: &PartitionImage, cluster: &Cluster) -> bool {
 }
 
 #[test]
-fn a_replica_with_its_folder_leads_before_the_last_in_sync_one_that_came_back_empty() {
+fn intact_replica_is_preferred_over_wiped_last_leader() {
     let mut cluster = with_a_dead_pair();
     cluster.restart(1, on_a_new_folder);
     cluster.unfence(1);
-    assert_eq!((cluster.isr(), cluster.leader()), (vec![], None), "the other one is waited for");
+    assert_eq!((cluster.isr(), cluster.leader()), (vec![], None), "the election waits for the intact replica");
     assert_eq!(cluster.partition().emptied, [id(1)]);
     let before = cluster.partition().clone();
     cluster.unfence(2);
@@ -438,14 +438,14 @@ fn a_replica_with_its_folder_leads_before_the_last_in_sync_one_that_came_back_em
     assert!(unclean(&before, &cluster));
     assert_eq!(cluster.partition().recovery, LeaderRecovery::Recovering);
     cluster.apply(cluster.change(&[2, 1])).unwrap();
-    assert_eq!(cluster.partition().emptied, [], "it has fetched everything");
+    assert_eq!(cluster.partition().emptied, [], "the replica has caught up");
 }
 
 #[test]
-fn a_live_replica_with_its_folder_leads_as_soon_as_the_last_in_sync_one_is_known_to_be_empty() {
+fn intact_replica_is_elected_once_last_leader_registers_wiped() {
     let mut cluster = with_a_dead_pair();
     cluster.unfence(2);
-    assert_eq!(cluster.leader(), None, "1 may come back with what it has");
+    assert_eq!(cluster.leader(), None, "broker 1 may return with its data");
     let before = cluster.partition().clone();
     cluster.restart(1, on_a_new_folder);
     assert_eq!((cluster.isr(), cluster.leader()), (vec![2], Some(2)));
@@ -455,7 +455,7 @@ fn a_live_replica_with_its_folder_leads_as_soon_as_the_last_in_sync_one_is_known
 }
 
 #[test]
-fn an_empty_replica_leads_where_no_other_one_has_its_folder() {
+fn wiped_replica_is_elected_if_no_intact_replica_remains() {
     let mut alone = Cluster::with_brokers(1);
     alone.create(&[&[1]]);
     alone.restart(1, on_a_new_folder);
@@ -467,31 +467,31 @@ fn an_empty_replica_leads_where_no_other_one_has_its_folder() {
     both.unfence(1);
     assert_eq!(both.leader(), None);
     both.restart(2, on_a_new_folder);
-    assert_eq!((both.leader(), both.isr()), (Some(1), vec![1]), "the other one is empty too");
+    assert_eq!((both.leader(), both.isr()), (Some(1), vec![1]), "both replicas are wiped");
 
     let mut removed = with_a_dead_pair();
     removed.restart(1, on_a_new_folder);
     removed.unfence(1);
     removed.apply(RemoveBroker { broker: id(2) }).unwrap();
-    assert_eq!(removed.leader(), Some(1), "the other one does not come back");
+    assert_eq!(removed.leader(), Some(1), "the intact replica was removed");
 }
 
 #[test]
-fn a_replica_that_lost_its_folder_while_it_was_behind_is_not_taken_for_a_full_one() {
+fn replica_wiped_outside_isr_is_not_treated_as_intact() {
     let mut cluster = with_a_dead_pair();
     cluster.restart(2, on_a_new_folder);
     cluster.unfence(2);
     assert_eq!((cluster.isr(), cluster.leader()), (vec![1], None));
     cluster.restart(1, |_| {});
-    assert_eq!(cluster.leader(), None, "2 is empty");
+    assert_eq!(cluster.leader(), None, "broker 2 is wiped");
     let before = cluster.partition().clone();
     cluster.unfence(1);
-    assert_eq!(cluster.leader(), Some(1), "an unclean stop left it its folder");
+    assert_eq!(cluster.leader(), Some(1), "its log directory survived the unclean shutdown");
     assert!(unclean(&before, &cluster));
 }
 
 #[test]
-fn an_election_of_an_eligible_replica_is_no_unclean_one() {
+fn electing_eligible_replica_is_clean() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     let before = cluster.partition().clone();
@@ -501,7 +501,7 @@ fn an_election_of_an_eligible_replica_is_no_unclean_one() {
 }
 
 #[test]
-fn an_emptied_replica_survives_the_byte_form() {
+fn wiped_replicas_round_trip_through_image_encoding() {
     let mut cluster = with_a_dead_pair();
     cluster.restart(1, on_a_new_folder);
     let image = Image::decode(&cluster.image.encode()).unwrap();
@@ -509,7 +509,8 @@ fn an_emptied_replica_survives_the_byte_form() {
     assert_eq!(image.partition(&key(0)).unwrap().emptied, [id(1)]);
 }
 
-/// Found by seed 1291: late heartbeats of a dead broker unfenced it, it was elected, and the last in-sync replica was forgotten.
+/// Regression test for seed 1291: delayed heartbeats unfenced a dead broker, it was elected, and the last in-sync
+/// replica lost its eligibility.
 #[test]
 fn the_last_in_sync_replica_stays_eligible_when_another_eligible_one_is_elected() {
     let mut cluster = Cluster::with_brokers(2);
@@ -528,7 +529,7 @@ fn the_last_in_sync_replica_stays_eligible_when_another_eligible_one_is_elected(
 }
 
 #[test]
-fn a_clean_return_keeps_its_eligibility() {
+fn clean_restart_keeps_elr_membership() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create_with(&[&[1, 2]], &[("min.insync.replicas", "2")]);
     let broker_epoch = cluster.epoch(2);
@@ -540,7 +541,7 @@ fn a_clean_return_keeps_its_eligibility() {
 }
 
 #[test]
-fn unclean_election_waits_for_nobody_when_the_topic_allows_it() {
+fn unclean_election_is_immediate_when_enabled() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create_with(&[&[1, 2]], &[("unclean.leader.election.enable", "true")]);
     cluster.fence(2);
@@ -551,7 +552,7 @@ fn unclean_election_waits_for_nobody_when_the_topic_allows_it() {
 }
 
 #[test]
-fn a_leader_changes_its_isr_and_the_partition_epoch_grows() {
+fn isr_change_bumps_partition_epoch() {
     let mut cluster = Cluster::with_brokers(3);
     cluster.create(&[&[1, 2, 3]]);
     let command = cluster.change(&[1, 2]);
@@ -564,8 +565,8 @@ fn a_leader_changes_its_isr_and_the_partition_epoch_grows() {
 }
 
 #[test]
-fn an_isr_that_is_stated_again_changes_the_partition_epoch_alone() {
-    // Rule: R11. It ends what the leader had proposed before and whose fate it does not know.
+fn unchanged_isr_bumps_only_partition_epoch() {
+    // The bump invalidates an earlier proposal whose outcome the leader does not know (R11).
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     let lost = cluster.change(&[1]);
@@ -576,7 +577,7 @@ fn an_isr_that_is_stated_again_changes_the_partition_epoch_alone() {
 }
 
 #[test]
-fn an_isr_change_is_refused_by_kafkas_rules() {
+fn invalid_isr_changes_are_rejected_as_in_kafka() {
     let mut cluster = Cluster::with_brokers(4);
     cluster.create(&[&[1, 2, 3]]);
     let good = cluster.change(&[1, 2]);
@@ -614,7 +615,7 @@ fn an_isr_change_is_refused_by_kafkas_rules() {
 }
 
 #[test]
-fn a_partition_is_refused_for_itself_and_a_stale_broker_for_all() {
+fn partitions_are_rejected_individually_but_stale_broker_epoch_rejects_all() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     let mut command = cluster.change(&[1]);
@@ -625,13 +626,13 @@ fn a_partition_is_refused_for_itself_and_a_stale_broker_for_all() {
     let decision = cluster.apply(command.clone()).unwrap();
     assert_eq!(decision.events.len(), 1);
     assert_eq!(decision.refused[0], (0, CommandError::UnknownPartition));
-    assert_eq!(decision.refused[1].0, 2, "a partition named twice");
+    assert_eq!(decision.refused[1].0, 2, "duplicate partition");
     command.broker_epoch = BrokerEpoch::new(1);
     assert_eq!(cluster.apply(command), Err(CommandError::StaleBrokerEpoch { broker: id(1) }));
 }
 
 #[test]
-fn recovery_ends_when_the_leader_says_so() {
+fn leader_ends_recovery_with_alter_partition() {
     let mut cluster = Cluster::with_brokers(1);
     cluster.create(&[&[1]]);
     cluster.restart(1, |_| {});
@@ -643,7 +644,7 @@ fn recovery_ends_when_the_leader_says_so() {
 }
 
 #[test]
-fn elections_by_an_administrator() {
+fn admin_requests_preferred_and_unclean_elections() {
     let mut cluster = Cluster::with_brokers(3);
     cluster.create(&[&[1, 2]]);
     let elect = |election| ElectLeaders { election, partitions: vec![key(0)] };
@@ -659,7 +660,11 @@ fn elections_by_an_administrator() {
     let (before, leader_epoch) = (cluster.leader_epoch(), cluster.partition().leader_epoch);
     let wanted = cluster.apply(elect(Election::Preferred)).unwrap().events;
     assert_eq!(wanted, [LeaderWanted { key: key(0), leader_epoch, to: id(1) }.into()]);
-    assert_eq!((cluster.leader(), cluster.leader_epoch()), (Some(2), before), "it is for the leader to give it away");
+    assert_eq!(
+        (cluster.leader(), cluster.leader_epoch()),
+        (Some(2), before),
+        "only the leader can transfer leadership"
+    );
     cluster.apply(cluster.hand_over(1)).unwrap();
     assert_eq!((cluster.leader(), cluster.leader_epoch()), (Some(1), before + 1));
     cluster.fence(2);
@@ -672,13 +677,13 @@ fn elections_by_an_administrator() {
 }
 
 #[test]
-fn a_leader_gives_its_partition_to_a_live_in_sync_replica_only_and_on_the_record_that_it_saw() {
+fn leadership_transfer_requires_active_isr_member_and_current_epochs() {
     let mut cluster = Cluster::with_brokers(3);
     cluster.create(&[&[1, 2, 3]]);
     let old = cluster.hand_over(2);
     cluster.fence(3);
     let refusal = |cluster: &mut Cluster, command: HandOver| cluster.apply(command).unwrap().refused.remove(0).1;
-    assert_eq!(refusal(&mut cluster, old), CommandError::InvalidUpdateVersion, "the record has changed since");
+    assert_eq!(refusal(&mut cluster, old), CommandError::InvalidUpdateVersion, "the partition epoch has changed");
     let fenced = cluster.hand_over(3);
     assert_eq!(refusal(&mut cluster, fenced), CommandError::IneligibleReplica { broker: id(3) });
     let itself = cluster.hand_over(1);
@@ -702,7 +707,7 @@ fn topic_names_follow_kafkas_rules() {
 }
 
 #[test]
-fn a_topic_is_refused_if_its_name_is_taken_or_collides_or_its_replicas_cannot_be() {
+fn create_topic_rejects_name_conflicts_and_invalid_assignments() {
     let mut cluster = Cluster::with_brokers(2);
     let create = |name: &str, number, replicas: &[&[i32]]| CreateTopic {
         topic_id: topic_id(number),
@@ -724,7 +729,7 @@ fn a_topic_is_refused_if_its_name_is_taken_or_collides_or_its_replicas_cannot_be
     assert_eq!(cluster.apply(create("c", 2, &[&[2]])).unwrap_err().code(), 39, "not live");
     cluster.apply(create("c", 2, &[&[2, 1]])).unwrap();
     let partition = &cluster.image.topic_named("c").unwrap().partitions[0];
-    assert_eq!((partition.leader, partition.isr.len()), (Some(id(1)), 1), "the live one leads");
+    assert_eq!((partition.leader, partition.isr.len()), (Some(id(1)), 1), "the active replica is the leader");
 }
 
 #[test]
@@ -738,7 +743,7 @@ fn a_deleted_topic_frees_its_name() {
 }
 
 #[test]
-fn partitions_are_added_behind_those_the_proposer_saw() {
+fn create_partitions_requires_current_partition_count() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     let add = |first, replicas: &[i32]| CreatePartitions {
@@ -789,11 +794,11 @@ fn a_lower_min_insync_empties_the_elr_in_the_same_entry() {
     assert_eq!(cluster.partition().elr, []);
     cluster.unfence(2);
     cluster.fence(1);
-    assert_eq!(cluster.leader(), None, "broker 2 may lack what was acknowledged meanwhile");
+    assert_eq!(cluster.leader(), None, "broker 2 may be missing acknowledged records");
 }
 
 #[test]
-fn producer_ids_are_handed_out_in_blocks_once() {
+fn producer_id_blocks_do_not_overlap() {
     let mut cluster = Cluster::with_brokers(1);
     let broker_epoch = cluster.epoch(1);
     let ask = AllocateProducerIds { broker: id(1), broker_epoch };
@@ -808,7 +813,7 @@ fn producer_ids_are_handed_out_in_blocks_once() {
 }
 
 #[test]
-fn a_removed_broker_leads_nothing_and_is_gone() {
+fn removed_broker_loses_leadership_and_registration() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     cluster.apply(RemoveBroker { broker: id(1) }).unwrap();
@@ -817,7 +822,7 @@ fn a_removed_broker_leads_nothing_and_is_gone() {
     assert_eq!(cluster.apply(RemoveBroker { broker: id(1) }).unwrap_err().code(), 102);
 }
 
-/// A number from a sequence that is the same everywhere.
+/// A deterministic pseudorandom number generator.
 struct Dice(u64);
 
 impl Dice {
@@ -943,26 +948,29 @@ fn random_switch(dice: &mut Dice, image: &Image, key: PartitionKey, otherwise: B
     SwitchAck { broker, broker_epoch, switches: vec![switch] }
 }
 
-/// What must hold after any command.
+/// Asserts the invariants that must hold after every command.
 fn check(before: &Image, after: &Image, index: MetadataIndex) {
     for (key, partition) in after.partitions() {
         assert!(partition.isr.iter().all(|member| partition.replicas.contains(&member.broker)));
         assert!(partition.elr.iter().all(|broker| !partition.in_isr(*broker)), "ELR and ISR share no member");
-        assert!(partition.emptied.iter().all(|broker| !partition.in_isr(*broker)), "what is in sync holds something");
+        assert!(
+            partition.emptied.iter().all(|broker| !partition.in_isr(*broker)),
+            "an ISR member must not be marked as wiped"
+        );
         assert!(partition.emptied.iter().all(|broker| !partition.elr.contains(broker)));
         if let Some(leader) = partition.leader {
             let broker = &after.brokers[&leader];
-            // Only its fence takes a partition from a broker that has a run open, be it about to stop.
+            // A leader with an open WAL epoch keeps the partition until it is fenced, even in controlled shutdown.
             let is_live = broker.is_active() || (partition.binding_run().is_some() && !broker.is_fenced());
             assert!(is_live && partition.in_isr(leader), "{key} at {index}: a leader is live and in sync");
             assert!(broker.epoch.get() <= index.get());
             let member = partition.isr.iter().find(|member| member.broker == leader).unwrap();
-            assert_eq!(member.broker_epoch, broker.epoch, "it was found in sync as this process");
+            assert_eq!(member.broker_epoch, broker.epoch, "the ISR must have the leader's current broker epoch");
         }
         for member in &partition.isr {
             let sole = partition.isr.len() == 1;
             let broker = after.brokers.get(&member.broker);
-            assert!(sole || broker.is_some_and(|broker| !broker.is_fenced()), "only the last member may be away");
+            assert!(sole || broker.is_some_and(|broker| !broker.is_fenced()), "only the last ISR member may be fenced");
             assert!(sole || broker.is_some_and(|broker| broker.epoch == member.broker_epoch));
         }
         let Some(old) = before.partition(&key).filter(|_| before.topic(&key.topic_id).is_some()) else { continue };
@@ -970,7 +978,7 @@ fn check(before: &Image, after: &Image, index: MetadataIndex) {
         let holds = |run: &&Run| after.broker_at(run.broker, run.broker_epoch).is_some_and(|found| !found.is_fenced());
         let gave = |run: &&Run| partition.runs.iter().any(|now| now.start == run.start && now.end.is_some());
         if let Some(run) = old.binding_run().filter(holds).filter(|run| !gave(run)) {
-            assert_eq!(partition.leader, Some(run.broker), "Rule: R15: {key} at {index} leaves a live broker");
+            assert_eq!(partition.leader, Some(run.broker), "R15: {key} moved away from an unfenced leader at {index}");
         }
         assert!(partition.runs.windows(2).all(|pair| pair[0].leader_epoch < pair[1].leader_epoch));
         if partition != old {
@@ -980,7 +988,7 @@ fn check(before: &Image, after: &Image, index: MetadataIndex) {
             assert_eq!(partition.leader_epoch, old.leader_epoch.next());
         } else if let Some(leader) = partition.leader {
             let same = before.brokers[&leader].epoch == after.brokers[&leader].epoch;
-            assert!(same, "Rule: R2: another process leads in another epoch");
+            assert!(same, "R2: a restarted leader must have a new leader epoch");
         }
     }
 }
@@ -1020,7 +1028,7 @@ fn random_commands_keep_the_invariants_and_give_equal_bytes_on_every_node() {
 }
 
 #[test]
-fn a_damaged_image_is_refused() {
+fn corrupt_image_is_rejected() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     let bytes = cluster.image.encode();
@@ -1028,12 +1036,12 @@ fn a_damaged_image_is_refused() {
         let mut damaged = bytes.clone();
         damaged[place] ^= 4;
         assert!(Image::decode(&damaged).is_err(), "byte {place}");
-        assert!(Image::decode(&bytes[..place]).is_err(), "cut at {place}");
+        assert!(Image::decode(&bytes[..place]).is_err(), "truncated at {place}");
     }
 }
 
 #[test]
-fn a_damaged_proposal_is_refused_and_a_newer_one_is_named() {
+fn corrupt_proposal_and_unknown_version_are_rejected() {
     let proposal = Proposal {
         controller_epoch: sakia_protocol::ids::ControllerEpoch::new(3),
         wall_clock_ms: 5,
@@ -1066,7 +1074,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A cluster in which every field of an image is set, and the events that made it.
+/// Returns a cluster that populates every image field, and the events that built it.
 fn rich_cluster() -> (Cluster, Vec<Event>) {
     let mut cluster = Cluster::with_brokers(0);
     let activation = ActivateController { node: id(9), cluster_id: String::new(), incarnation: Uuid::ZERO };
@@ -1105,7 +1113,7 @@ fn rich_cluster() -> (Cluster, Vec<Event>) {
 fn golden_bytes_of_an_image() {
     let (cluster, _) = rich_cluster();
     let golden = include_str!("../../testdata/image-1.hex").trim();
-    assert_eq!(hex(&cluster.image.encode()), golden, "a change of format is a new version");
+    assert_eq!(hex(&cluster.image.encode()), golden, "a format change requires a new version");
 }
 
 #[test]
@@ -1122,13 +1130,13 @@ fn golden_bytes_of_every_event() {
         })
         .collect();
     let kinds: std::collections::BTreeSet<u16> = events.iter().map(Event::kind).collect();
-    assert_eq!(kinds.len(), 12, "all kinds but that of `runs`");
+    assert_eq!(kinds.len(), 12, "every event kind except StreamFloorSet");
     let golden: Vec<&str> = include_str!("../../testdata/events-1.txt").lines().collect();
-    assert_eq!(lines, golden, "a change of format is a new version");
+    assert_eq!(lines, golden, "a format change requires a new version");
 }
 
 #[test]
-fn an_image_that_is_read_elsewhere_does_not_change() {
+fn cloned_image_is_unaffected_by_later_commands() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     let seen = Arc::new(cluster.image.clone());

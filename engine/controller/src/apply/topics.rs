@@ -1,7 +1,7 @@
-//! Creation and deletion of topics, and more partitions for them.
+//! Topic creation, topic deletion and partition creation.
 //!
-//! The proposer chose the replicas; here it is checked that the name is free and valid, and that the replicas exist.
-//! Pure.
+//! The proposer chooses the replicas. This module checks that the topic name is valid and unused and that the replicas
+//! are registered brokers. It performs no I/O.
 
 use std::sync::Arc;
 
@@ -22,10 +22,12 @@ pub(super) fn create(image: &Image, command: &CreateTopic) -> Result<Vec<Event>,
         return Err(CommandError::TopicExists { name: command.name.clone() });
     }
     if command.topic_id.is_zero() || image.topic(&command.topic_id).is_some() {
-        return Err(CommandError::InvalidRequest { reason: "topic id is in use" });
+        return Err(CommandError::InvalidRequest { reason: "the topic ID is already in use" });
     }
     if collides(image, &command.name) {
-        return Err(CommandError::InvalidTopic { reason: "differs from an existing name by '.' and '_' only" });
+        return Err(CommandError::InvalidTopic {
+            reason: "it collides with an existing topic, because '.' and '_' are equivalent in metric names",
+        });
     }
     check_configs(&command.configs)?;
     if command.assignments.is_empty() {
@@ -57,23 +59,23 @@ pub(super) fn add_partitions(image: &Image, command: &CreatePartitions) -> Resul
     Ok(vec![Event::PartitionsAdded(PartitionsAdded { topic_id, first, partitions })])
 }
 
-/// Kafka's rules for the name of a topic.
+/// Validates a topic name against Kafka's rules.
 ///
 /// # Errors
-/// `InvalidTopic` with the rule that is broken.
+/// [`CommandError::InvalidTopic`] with the rule that the name violates.
 pub fn check_topic_name(name: &str) -> Result<(), CommandError> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let reason = match name {
         "" => "it is empty",
         "." | ".." => "it is '.' or '..'",
         _ if name.len() > TOPIC_NAME_LEN_MAX => "it is longer than 249 characters",
-        _ if !name.chars().all(allowed) => "it has other characters than letters, digits, '.', '_' and '-'",
+        _ if !name.chars().all(allowed) => "it contains characters other than ASCII letters, digits, '.', '_' and '-'",
         _ => return Ok(()),
     };
     Err(CommandError::InvalidTopic { reason })
 }
 
-/// Metric names of two such topics would be equal.
+/// Returns whether an existing topic would have the same metric names, in which `.` becomes `_`.
 fn collides(image: &Image, name: &str) -> bool {
     let plain = |text: &str| text.replace('.', "_");
     if !name.contains(['.', '_']) {
@@ -88,12 +90,12 @@ pub(super) fn check_configs(configs: &Configs) -> Result<(), CommandError> {
         return Err(CommandError::TooMany { what: "configuration entries", max: CONFIG_ENTRIES_MAX });
     }
     if configs.iter().any(|(name, value)| name.len().max(value.len()) > TEXT_BYTES_MAX) {
-        return Err(CommandError::TooMany { what: "bytes of text", max: TEXT_BYTES_MAX });
+        return Err(CommandError::TooMany { what: "bytes in a string", max: TEXT_BYTES_MAX });
     }
     Ok(())
 }
 
-/// What a topic wants of each partition.
+/// The properties that all partitions of a topic share.
 #[derive(Clone, Copy)]
 struct Replicas {
     replication: usize,
@@ -108,7 +110,7 @@ fn place(
 ) -> Result<Vec<PartitionImage>, CommandError> {
     let added = assignments.len();
     if present.saturating_add(added) > TOPIC_PARTITIONS_MAX {
-        return Err(CommandError::TooMany { what: "partitions of a topic", max: TOPIC_PARTITIONS_MAX });
+        return Err(CommandError::TooMany { what: "partitions in a topic", max: TOPIC_PARTITIONS_MAX });
     }
     let total: usize = image.topics().map(|topic| topic.partitions.len()).sum();
     if total.saturating_add(added) > CLUSTER_PARTITIONS_MAX {
@@ -132,11 +134,11 @@ fn place_one(
         return invalid("a partition has no replicas");
     }
     if replicas.len() != wanted.replication {
-        return invalid("partitions differ in their number of replicas");
+        return invalid("all partitions must have the same number of replicas");
     }
     let repeats = |(place, broker)| replicas.iter().take(place).any(|earlier| earlier == broker);
     if replicas.iter().enumerate().any(repeats) {
-        return invalid("a broker is named twice");
+        return invalid("duplicate broker in a replica list");
     }
     if !replicas.iter().all(|broker| image.brokers.contains_key(broker)) {
         return invalid("a broker is not registered");
@@ -145,5 +147,5 @@ fn place_one(
         return invalid("a broker is a read replica");
     }
     let record = first_record(replicas, wanted.wal_ack, brokers);
-    record.map_or_else(|| invalid("all brokers are fenced or stopping"), Ok)
+    record.map_or_else(|| invalid("all replicas are fenced or in controlled shutdown"), Ok)
 }

@@ -1,10 +1,10 @@
-//! The controller's own log: what raft must not forget.
+//! Durable storage for the Raft log and vote.
 //!
-//! Reading order: `record` (byte form), `replay` (what the files say), `writer` (the one task that writes), this file
-//! (the raft library's storage interface over both).
+//! `record` defines the on-disk format, `replay` reads segments at startup, and `writer` is the only task that writes.
+//! This module implements openraft's storage traits on top of them.
 //!
-//! Entries that are not purged are held in memory, so readers never touch the disk; snapshots bound them.
-//! Invariant: nothing is confirmed before it is synced; a vote is never reordered with entries.
+//! All unpurged entries are also kept in memory, so reads never touch the disk, and snapshots bound their number. A
+//! write is acknowledged only after it is synced, and votes are never reordered with entries.
 
 mod record;
 mod replay;
@@ -32,28 +32,28 @@ use self::writer::{Job, Waiter, Writer, WriterSettings, end_segment, segment_pat
 use crate::limits::{LOG_JOBS_WAITING_MAX, PEER_ENTRIES_BYTES_SOFT_MAX};
 use crate::raft_types::{Entry, LogId, Quorum, Vote};
 
-/// Why a log cannot be opened.
+/// The reason why the metadata log cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenLogError {
-    /// The disk refused.
-    #[error("controller log in {folder}: {source}")]
+    /// An I/O operation failed.
+    #[error("failed to open the metadata log in {folder}: {source}")]
     Disk {
-        /// The log's folder.
+        /// The log's directory.
         folder: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The files are damaged, or another node's.
+    /// The log is corrupt or belongs to another node.
     #[error("{source} (in {folder})")]
     Replay {
-        /// The log's folder.
+        /// The log's directory.
         folder: PathBuf,
-        /// What is wrong.
+        /// The problem that replay found.
         source: ReplayError,
     },
 }
 
-/// The log as raft sees it. Clones are the same log (raft's readers).
+/// A handle to the Raft log. Clones share the same log and serve as openraft's log readers.
 #[derive(Clone)]
 pub struct LogStore {
     contents: Rc<RefCell<Contents>>,
@@ -61,11 +61,13 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Reads the log in `folder`, which exists and is locked by the caller, and begins a new segment.
-    /// The task writes; it ends after the last job when all clones of the store are gone, and must be held until then.
+    /// Replays the log in `dir` and starts a new segment. The directory must exist and be locked by the caller.
+    ///
+    /// The returned writer task finishes after all clones of the store are dropped and all jobs are written. The caller
+    /// must keep the task until then.
     ///
     /// # Errors
-    /// Damage, another node's log, or a disk that refuses.
+    /// An [`OpenLogError`] if the log is corrupt or belongs to another node, or if an I/O operation fails.
     pub async fn open(folder: &Path, node: u64, segment_bytes: usize) -> Result<(Self, Task<()>), OpenLogError> {
         let disk = |source| OpenLogError::Disk { folder: folder.to_owned(), source };
         let (contents, read) = read_all(folder, node).await?;
@@ -79,12 +81,12 @@ impl LogStore {
         Ok((Self { contents: Rc::new(RefCell::new(contents)), jobs }, writing))
     }
 
-    /// The last purged position: a snapshot must reach it.
+    /// Returns the ID of the last purged entry, which a snapshot must cover.
     pub(crate) fn purged(&self) -> Option<LogId> {
         self.contents.borrow().summary.purged
     }
 
-    /// Shows the records to readers, then queues them for the disk.
+    /// Makes the records visible to readers and then queues them for writing.
     async fn queue(&self, records: Vec<Record>, waiter: Waiter) -> io::Result<()> {
         {
             let mut contents = self.contents.borrow_mut();
@@ -92,17 +94,20 @@ impl LogStore {
                 contents.follow(record.clone()).map_err(io::Error::other)?;
             }
         }
-        self.jobs.send(Job { records, waiter }).await.map_err(|_| io::Error::other("the log's writer has ended"))
+        self.jobs
+            .send(Job { records, waiter })
+            .await
+            .map_err(|_| io::Error::other("the metadata log writer has stopped"))
     }
 
     async fn queue_and_wait(&self, record: Record) -> io::Result<()> {
         let (reply, answer) = oneshot::channel();
         self.queue(vec![record], Waiter::Reply(reply)).await?;
-        answer.await.unwrap_or_else(|_| Err(io::Error::other("the log's writer has ended")))
+        answer.await.unwrap_or_else(|_| Err(io::Error::other("the metadata log writer has stopped")))
     }
 }
 
-/// Reads all segments. A last segment that was not even begun is removed.
+/// Replays all segments. Removes the last segment if a crash left it without a header record.
 async fn read_all(folder: &Path, node: u64) -> Result<(Contents, Vec<ReadSegment>), OpenLogError> {
     let disk = |source| OpenLogError::Disk { folder: folder.to_owned(), source };
     let wrong = |source| OpenLogError::Replay { folder: folder.to_owned(), source };
@@ -113,7 +118,7 @@ async fn read_all(folder: &Path, node: u64) -> Result<(Contents, Vec<ReadSegment
     let mut read: Vec<ReadSegment> = Vec::new();
     for &number in &numbers {
         if read.last().is_some_and(|before| before.number + 1 != number) {
-            let reason = "the segment before it is missing";
+            let reason = "the previous segment is missing";
             return Err(wrong(ReplayError::Damaged { segment: number, position: 0, reason }));
         }
         let place = if Some(&number) == numbers.last() { Place::Last } else { Place::Earlier };
@@ -127,7 +132,7 @@ async fn read_all(folder: &Path, node: u64) -> Result<(Contents, Vec<ReadSegment
             None => {
                 let torn_bytes = used(&bytes);
                 if torn_bytes > BLOCK {
-                    let reason = "its first record is bad";
+                    let reason = "the segment header is invalid";
                     return Err(wrong(ReplayError::Damaged { segment: number, position: 0, reason }));
                 }
                 warn_of_torn(&path, torn_bytes);
@@ -143,13 +148,15 @@ fn warn_of_torn(file: &Path, bytes: usize) {
     if bytes > 0 {
         tracing::warn!(
             file = %file.display(), bytes,
-            "dropped the end of the controller log, a write that was under way when the process or machine died"
+            "discarded an incomplete write at the end of the metadata log, left by a crash or power loss"
         );
     }
 }
 
-/// Makes the last segment whole: the last record takes the place of a torn write, and what a killed process wrote is
-/// synced. The block it stands in belongs to that write, which nobody has confirmed, unless it begins there.
+/// Closes the last segment by overwriting any torn write with the end record, and syncs what a crashed process wrote.
+///
+/// The end record either starts a block or shares it only with an unacknowledged write, so no acknowledged data is
+/// rewritten.
 async fn end_last(folder: &Path, last: &ReadSegment) -> io::Result<()> {
     let options = OpenOptions { create: false, direct: false, write: true };
     let file = File::open(&segment_path(folder, last.number), options).await?;
@@ -167,7 +174,7 @@ impl RaftLogReader<Quorum> for LogStore {
         Ok(self.contents.borrow().entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
-    /// As many as a message to another controller takes.
+    /// Returns as many entries as fit into one message to another controller.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut bytes = 0;
         let contents = self.contents.borrow();

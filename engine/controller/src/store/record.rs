@@ -1,13 +1,15 @@
-//! One record of the controller's own log: framing and byte form.
+//! The framing and encoding of metadata log records.
 //!
 //! ```text
 //! len u32 (of kind and body, never 0) · crc32c u32 over kind and body · kind u8 · body
 //! ```
-//! Records follow one another; a write begins on a 4 KiB block and is filled with zeros to the next, so len 0 means: go
-//! on at the next block, or, at the beginning of a block, nothing was written here. The 8 bytes before a body never
-//! straddle two blocks (zeros fill the first), else filling and frame could not be told apart. Every write but the first of a segment
-//! begins with its mark; a log without marks, of an earlier binary, is read too. Big-endian; memberships in CBOR (the raft
-//! library's own form), everything else by hand. Pure.
+//! Each write starts on a 4 KiB block boundary and is padded with zeros to the next one. A length of 0 therefore means
+//! that reading continues at the next block or, at the start of a block, that nothing was written. The 8-byte frame
+//! header never straddles two blocks, because it could not be distinguished from padding.
+//!
+//! Every write except the first in a segment starts with a [`WriteMark`]. Logs from earlier releases have no marks and
+//! remain readable. Integers are big-endian, and memberships use openraft's serde form in CBOR. This module performs no
+//! I/O.
 
 use openraft::EntryPayload;
 use openraft::impls::leader_id_std::LeaderId;
@@ -22,59 +24,59 @@ const SEGMENT_FORMAT: u16 = 1;
 pub(crate) const FRAME_HEAD: usize = 8;
 const MARK_BODY_LEN: u32 = 25;
 
-/// What the log says, in order.
+/// A record of the metadata log.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Record {
-    /// First record of a segment.
+    /// The header, which is the first record of a segment.
     Segment {
-        /// Counts from 1.
+        /// The segment number, starting at 1.
         number: u64,
-        /// Whose log.
+        /// The ID of the node that owns the log.
         node: u64,
     },
-    /// The vote from here on.
+    /// Replaces the stored vote.
     Vote(Vote),
-    /// An entry behind all others.
+    /// Appends a Raft entry.
     Entry(Entry),
-    /// Entries from this index on are void.
+    /// Removes the entries from an index onwards.
     Truncate {
-        /// The first void index.
+        /// The first index to remove.
         from: u64,
     },
-    /// Entries up to this one are in a snapshot.
+    /// Purges the entries up to and including this one, which a snapshot covers.
     Purge(LogId),
-    /// Entries up to this one are known to be committed.
+    /// Marks the entries up to and including this one as committed.
     Committed(LogId),
-    /// Last record of a segment: the log goes on in the next.
+    /// The last record of a segment. The log continues in the next segment.
     End,
-    /// First record of a write.
+    /// The first record of a write.
     Write(WriteMark),
 }
 
-/// What a write says of itself and of those before it.
+/// The header of a write, which lets replay distinguish a torn write from corruption.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WriteMark {
-    /// Where it stands in its segment. A copy elsewhere is no mark.
+    /// The mark's own position in the segment. A mark found at any other position is invalid.
     pub(crate) position: u64,
-    /// Everything below this position was synced before the write began: what is bad there is no torn write.
+    /// All bytes below this position were synced before the write started, so an invalid record there is corruption.
     pub(crate) synced: u64,
-    /// Its bytes, this record included, without the zeros behind it.
+    /// The length of the write in bytes, including this record and excluding trailing padding.
     pub(crate) len: u64,
 }
 
-/// Bytes of a mark with its frame.
+/// The size of a write mark in bytes, including its frame header.
 pub(crate) const MARK_LEN: usize = FRAME_HEAD + 1 + 3 * size_of::<u64>();
 
-/// What stands at a position.
+/// The content at a position in a segment.
 #[derive(Debug)]
 pub(crate) enum Frame<'a> {
-    /// Kind and body, checked.
+    /// A record's kind and body, with a verified checksum.
     Record(&'a [u8]),
-    /// Zeros: nothing up to the next block.
+    /// Zero padding up to the next block.
     Padding,
 }
 
-/// Appends the record with its frame to bytes that begin at a block.
+/// Appends the framed record to `out`, which must start on a block boundary.
 pub(crate) fn put_record(record: &Record, out: &mut Vec<u8>) {
     if BLOCK - out.len() % BLOCK < FRAME_HEAD {
         out.resize(out.len().next_multiple_of(BLOCK), 0);
@@ -82,8 +84,8 @@ pub(crate) fn put_record(record: &Record, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; FRAME_HEAD]);
     put_body(record, out);
-    let body = out.get(start + FRAME_HEAD..).expect("the frame stands before it");
-    assert!(body.len() <= LOG_RECORD_BYTES_MAX, "a log record of {} bytes", body.len());
+    let body = out.get(start + FRAME_HEAD..).expect("the frame header was just written");
+    assert!(body.len() <= LOG_RECORD_BYTES_MAX, "metadata log record of {} bytes exceeds the limit", body.len());
     let len = u32::try_from(body.len()).expect("bounded by LOG_RECORD_BYTES_MAX");
     let crc = crc32c::crc32c(body);
     let head = out.get_mut(start..start + FRAME_HEAD).expect("reserved above");
@@ -91,7 +93,7 @@ pub(crate) fn put_record(record: &Record, out: &mut Vec<u8>) {
     head[4..].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// Reads the frame at `position` and the position behind it; `None` if there is no valid one.
+/// Returns the frame at `position` and the position after it, or `None` if there is no valid frame.
 pub(crate) fn frame_at(bytes: &[u8], position: usize) -> Option<(Frame<'_>, usize)> {
     let rest = bytes.get(position..)?;
     let (len, rest) = rest.split_first_chunk::<4>()?;
@@ -105,10 +107,10 @@ pub(crate) fn frame_at(bytes: &[u8], position: usize) -> Option<(Frame<'_>, usiz
     valid.then_some((Frame::Record(body), position + FRAME_HEAD + len))
 }
 
-/// The mark of a write that begins at `position`, if one does.
+/// Returns the write mark at `position`, if there is a valid one.
 pub(crate) fn mark_at(bytes: &[u8], position: usize) -> Option<WriteMark> {
     let frame = bytes.get(position..position.checked_add(MARK_LEN)?)?;
-    // The length is looked at first: other bytes need not be summed up.
+    // Check the length first to avoid computing checksums over unrelated data.
     let is_long_enough = frame.first_chunk::<4>().is_some_and(|len| *len == MARK_BODY_LEN.to_be_bytes());
     let (Frame::Record(body), _) = frame_at(frame, 0).filter(|_| is_long_enough)? else { return None };
     match take_record(body) {
@@ -117,7 +119,7 @@ pub(crate) fn mark_at(bytes: &[u8], position: usize) -> Option<WriteMark> {
     }
 }
 
-/// Reads kind and body of a frame that was checked.
+/// Decodes a record from a frame whose checksum has been verified.
 pub(crate) fn take_record(body: &[u8]) -> Result<Record, WireError> {
     let mut input = Cursor::new(body);
     let record = match u8::take(&mut input)? {
@@ -189,7 +191,7 @@ fn put_payload(entry: &Entry, out: &mut Vec<u8>) {
         }
         EntryPayload::Membership(membership) => {
             out.push(2);
-            ciborium::into_writer(membership, out).expect("a membership is serializable and memory takes it");
+            ciborium::into_writer(membership, out).expect("serializing a membership to a Vec cannot fail");
         }
     }
 }
@@ -253,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn every_record_reads_back() {
+    fn every_record_round_trips() {
         for record in samples() {
             let mut bytes = Vec::new();
             put_record(&record, &mut bytes);
@@ -265,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_is_no_record() {
+    fn any_flipped_bit_invalidates_frame() {
         let mut bytes = Vec::new();
         put_record(&Record::Truncate { from: 77 }, &mut bytes);
         for bit in 0..bytes.len() * 8 {
@@ -276,12 +278,12 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_would_straddle_two_blocks_goes_to_the_next() {
+    fn frame_header_never_straddles_blocks() {
         let proposal = |len| EntryPayload::Normal(ProposalBytes(vec![9; len]));
         let log_id = LogId { leader_id: Term::new(1), index: 0 };
         for left in 0..2 * FRAME_HEAD {
             let mut bytes = Vec::new();
-            let head = FRAME_HEAD + 18; // kind, log id and payload kind
+            let head = FRAME_HEAD + 18; // The 18 bytes are the record kind, the log ID and the payload kind.
             put_record(&Record::Entry(Entry { log_id, payload: proposal(BLOCK - head - left) }), &mut bytes);
             assert_eq!(bytes.len(), BLOCK - left);
             put_record(&Record::End, &mut bytes);
@@ -291,16 +293,16 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_counts_only_where_it_says_that_it_stands() {
+    fn write_mark_is_valid_only_at_its_own_position() {
         let mark = WriteMark { position: 4096, synced: 4096, len: 77 };
         let mut bytes = vec![0; BLOCK];
         put_record(&Record::Write(mark), &mut bytes);
         assert_eq!(bytes.len(), BLOCK + MARK_LEN);
         assert_eq!(mark_at(&bytes, BLOCK), Some(mark));
-        assert_eq!(mark_at(&bytes[BLOCK..], 0), None, "a copy");
-        assert_eq!(mark_at(&bytes[..bytes.len() - 1], BLOCK), None, "cut short");
+        assert_eq!(mark_at(&bytes[BLOCK..], 0), None, "wrong position");
+        assert_eq!(mark_at(&bytes[..bytes.len() - 1], BLOCK), None, "truncated");
         bytes[BLOCK + 20] ^= 1;
-        assert_eq!(mark_at(&bytes, BLOCK), None, "damaged");
+        assert_eq!(mark_at(&bytes, BLOCK), None, "corrupt");
     }
 
     #[test]

@@ -1,9 +1,10 @@
-//! What the segments of the controller's log say when they are read from the start.
+//! Rebuilds the state of the metadata log from its segments.
 //!
-//! Only writes that nobody has confirmed can be torn, and they are the last of the last segment: there, reading stops at
-//! the first bad record. A bad record in an earlier segment is damage, and so is one with a later write behind it whose mark
-//! says that the place was synced before: the node must not start, since a vote or an acknowledged entry may be gone.
-//! The one case that cannot be told from a torn write: the very last write rots before another one follows it. Pure.
+//! Only unacknowledged writes at the end of the last segment can be torn, so replay stops at the first invalid record
+//! there. An invalid record is corruption if it is in an earlier segment or if a later write mark shows that it had
+//! been synced. The node must not start in that case, because a vote or an acknowledged entry may be lost.
+//!
+//! Corruption of the very last write cannot be distinguished from a torn write. This module performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -11,53 +12,53 @@ use super::record::{FRAME_HEAD, Frame, Record, WriteMark, frame_at, mark_at, tak
 use crate::raft_types::{Entry, LogId, Vote};
 use crate::wire::WireError;
 
-/// Bytes of a block: a write begins on a multiple of it.
+/// The block size in bytes. Every write starts on a block boundary.
 pub(crate) const BLOCK: usize = sakia_io::BLOCK;
 
-/// Damage, or a log of another node.
+/// The reason why the metadata log cannot be replayed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplayError {
-    /// What was synced has a bad record, or the log's parts do not fit together.
+    /// A synced record is invalid, or the segments are inconsistent.
     #[error(
-        "controller log file {segment:020}.log is damaged at byte {position}: {reason}; nothing was changed, put an \
-         undamaged copy of this file in its place"
+        "metadata log segment {segment:020}.log is corrupt at byte {position}: {reason}; the file was not \
+             modified, replace it with an intact copy"
     )]
     Damaged {
-        /// Number of the segment.
+        /// The segment number.
         segment: u64,
-        /// Where.
+        /// The byte position in the segment.
         position: usize,
-        /// What is wrong.
+        /// A description of the corruption.
         reason: &'static str,
     },
-    /// A record with a right checksum that this binary cannot read: a newer one wrote it.
-    #[error("controller log file {segment:020}.log is not readable at byte {position}: {source}")]
+    /// A record has a valid checksum but cannot be decoded, probably because a newer release wrote it.
+    #[error("failed to decode metadata log segment {segment:020}.log at byte {position}: {source}")]
     Unreadable {
-        /// Number of the segment.
+        /// The segment number.
         segment: u64,
-        /// Where.
+        /// The byte position in the segment.
         position: usize,
-        /// Why.
+        /// The decoding error.
         source: WireError,
     },
-    /// The folder belongs to another node.
-    #[error("the controller log belongs to node {found}, not to node {expected}")]
+    /// The log belongs to another node.
+    #[error("the metadata log belongs to node {found}, not to node {expected}")]
     OtherNode {
-        /// In the segment.
+        /// The node ID in the segment header.
         found: u64,
-        /// Configured.
+        /// The configured node ID.
         expected: u64,
     },
 }
 
-/// What the log says apart from its entries.
+/// The state of the log other than its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Summary {
-    /// The last vote.
+    /// The latest vote.
     pub(crate) vote: Option<Vote>,
-    /// The last committed position.
+    /// The ID of the last committed entry.
     pub(crate) committed: Option<LogId>,
-    /// The last purged position.
+    /// The ID of the last purged entry.
     pub(crate) purged: Option<LogId>,
 }
 
@@ -72,7 +73,8 @@ impl Summary {
         }
     }
 
-    /// Records that say the same: the beginning of every segment, so that older ones can go.
+    /// Returns records that reproduce this state. Every segment starts with them, so that older segments can be
+    /// deleted.
     pub(crate) fn records(&self) -> Vec<Record> {
         let vote = self.vote.map(Record::Vote);
         let purged = self.purged.map(Record::Purge);
@@ -80,17 +82,17 @@ impl Summary {
     }
 }
 
-/// State of the log after some records.
+/// The in-memory state of the log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Contents {
-    /// All but the entries.
+    /// The vote and the committed and purged log IDs.
     pub(crate) summary: Summary,
-    /// Entries that are neither purged nor truncated: the in-memory tail.
+    /// The entries that have been neither purged nor truncated, by index.
     pub(crate) entries: BTreeMap<u64, Entry>,
 }
 
 impl Contents {
-    /// Takes over one record. Returns what is wrong with it, if anything.
+    /// Applies one record. Returns an error description if it is inconsistent with the log.
     pub(crate) fn follow(&mut self, record: Record) -> Result<(), &'static str> {
         self.summary.follow(&record);
         match record {
@@ -109,40 +111,41 @@ impl Contents {
         Ok(())
     }
 
-    /// The last position, purged ones included.
+    /// Returns the ID of the last entry, even if it has been purged.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.entries.last_key_value().map(|(_, entry)| entry.log_id).max(self.summary.purged)
     }
 }
 
-/// One segment as read.
+/// The result of replaying one segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReadSegment {
-    /// Its number.
+    /// The segment number.
     pub(crate) number: u64,
-    /// Highest entry index that stands in it.
+    /// The highest entry index in the segment.
     pub(crate) highest: Option<u64>,
-    /// The block in which the good records end, up to their end: what must stay when the last record is written there.
+    /// The valid bytes of the last partial block, which must be preserved when the end record is written there.
     pub(crate) rest: Vec<u8>,
-    /// Where that block begins.
+    /// The position at which that block starts.
     pub(crate) rest_start: usize,
-    /// Whether its last record is there.
+    /// Whether the segment has its end record.
     pub(crate) is_ended: bool,
-    /// Bytes behind the good records, up to the last that is not zero: a torn write.
+    /// The size of the torn write, from the last valid record to the last non-zero byte.
     pub(crate) torn_bytes: usize,
 }
 
-/// Where a segment stands in the row.
+/// Whether a segment is the last one in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Place {
-    /// Others follow: it must be whole.
+    /// Other segments follow, so this one must be complete.
     Earlier,
-    /// Its last write may be torn.
+    /// This is the last segment, so its final write may be torn.
     Last,
 }
 
-/// Reads one segment into `contents`. `None`: the last segment has not even its first record, as after a crash while
-/// it was made.
+/// Replays one segment into `contents`.
+///
+/// Returns `None` if the last segment has no header record, which happens after a crash during its creation.
 pub(crate) fn read_segment(
     contents: &mut Contents,
     node: u64,
@@ -172,7 +175,7 @@ pub(crate) fn read_segment(
                 body
             }
             _ if place == Place::Last && !was_synced(bytes, start) => break,
-            _ => return Err(damaged("a record that was confirmed is bad")),
+            _ => return Err(damaged("a synced record is invalid")),
         };
         let unreadable = |source| ReplayError::Unreadable { segment: number, position: start, source };
         let record = take_record(body).map_err(unreadable)?;
@@ -182,14 +185,14 @@ pub(crate) fn read_segment(
                     return Err(ReplayError::OtherNode { found: owner, expected: node });
                 }
                 if found != number {
-                    return Err(damaged("the segment has another number"));
+                    return Err(damaged("the segment header does not match the file name"));
                 }
             }
-            (Record::Segment { .. }, false) | (_, true) => return Err(damaged("segment record out of place")),
+            (Record::Segment { .. }, false) | (_, true) => return Err(damaged("missing or misplaced segment header")),
             (Record::Entry(entry), false) => read.highest = read.highest.max(Some(entry.log_id.index)),
             (Record::End, false) => read.is_ended = true,
             (&Record::Write(mark), false) => {
-                write_end = end_of_write(mark, start).ok_or_else(|| damaged("a write out of place"))?
+                write_end = end_of_write(mark, start).ok_or_else(|| damaged("misplaced write mark"))?
             }
             _ => {}
         }
@@ -203,25 +206,25 @@ pub(crate) fn read_segment(
     Ok((!is_first).then_some(read))
 }
 
-/// Bytes up to the last that is not zero.
+/// Returns the length of `bytes` without trailing zeros.
 pub(crate) fn used(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1)
 }
 
-/// Whether a write behind `position` says that what stands there was synced before that write began.
+/// Returns whether a later write mark shows that `position` had been synced.
 fn was_synced(bytes: &[u8], position: usize) -> bool {
     let blocks = ((position + 1).next_multiple_of(BLOCK)..bytes.len()).step_by(BLOCK);
     let names_it = |synced| usize::try_from(synced).is_ok_and(|synced| synced > position);
     blocks.filter_map(|block| mark_at(bytes, block)).any(|mark| names_it(mark.synced))
 }
 
-/// Where the records of a write end whose mark stands at `position`.
+/// Returns the end position of the write whose mark is at `position`, or `None` if the mark is misplaced.
 fn end_of_write(mark: WriteMark, position: usize) -> Option<usize> {
     let stands = usize::try_from(mark.position) == Ok(position) && position.is_multiple_of(BLOCK);
     position.checked_add(usize::try_from(mark.len).ok()?).filter(|_| stands)
 }
 
-/// Checks the whole after the last segment: no hole between what is purged and the first entry.
+/// Checks after replay that there is no gap between the purged entries and the first remaining entry.
 pub(crate) fn check_whole(contents: &Contents, first_segment: u64) -> Result<(), ReplayError> {
     let first_entry = contents.entries.first_key_value().map(|(index, _)| *index);
     let has_hole = match contents.summary.purged {
@@ -232,7 +235,7 @@ pub(crate) fn check_whole(contents: &Contents, first_segment: u64) -> Result<(),
         return Err(ReplayError::Damaged {
             segment: first_segment,
             position: 0,
-            reason: "entries before it are missing",
+            reason: "earlier entries are missing",
         });
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The log against raft's own suite, against a model under crashes, and against damage.
+//! Tests the log with openraft's storage suite, against a model under crashes, and with corrupted files.
 
 use std::cell::RefCell;
 use std::fmt::Debug;
@@ -39,7 +39,7 @@ fn vote(term: u64) -> Vote {
     Vote { leader_id: LeaderId { term, voted_for: 1 }, committed: false }
 }
 
-/// Opens stores in folders of their own.
+/// Opens each store in a separate directory.
 struct Builder {
     root: PathBuf,
     next: AtomicU64,
@@ -143,21 +143,21 @@ impl RaftLogStorage<Quorum> for Reopened {
 }
 
 #[test]
-fn rafts_own_suite_passes() {
+fn openraft_storage_suite_passes() {
     let world = World::new(1);
     let suite = Suite::test_all(Builder::new("/suite"));
     world.block_on(&world.machine("controller"), HOUR, suite).unwrap().unwrap();
 }
 
 #[test]
-fn rafts_own_suite_passes_when_the_log_is_reopened_before_each_call() {
+fn openraft_storage_suite_passes_with_reopen_before_each_call() {
     let world = World::new(2);
     let suite = Suite::test_all(ReopeningBuilder(Builder::new("/suite")));
     world.block_on(&world.machine("controller"), HOUR, suite).unwrap().unwrap();
 }
 
 #[test]
-fn rafts_own_suite_passes_on_a_real_disk() {
+fn openraft_storage_suite_passes_on_real_disk() {
     let root = std::env::temp_dir().join(format!("sakia-controller-suite-{}", std::process::id()));
     let folder = root.clone();
     let shard = Threads.start(
@@ -170,10 +170,10 @@ fn rafts_own_suite_passes_on_a_real_disk() {
         }),
     );
     shard.unwrap().join();
-    assert!(!root.exists(), "the suite ran to its end");
+    assert!(!root.exists(), "the suite did not finish");
 }
 
-/// What a run did: the state after each record, in the order in which they were queued, and how many are confirmed.
+/// A model of the log: its state after each queued record, and the number of acknowledged records.
 #[derive(Clone, Default)]
 struct History {
     states: Vec<Contents>,
@@ -192,7 +192,7 @@ impl History {
     }
 }
 
-/// Goes on with a log for ever, noting in `history` what it does and what is confirmed.
+/// Performs random log operations forever, and records each operation and acknowledgement in `history`.
 async fn load(mut store: LogStore, history: Rc<RefCell<History>>, mut random: sakia_io::sim::Random) {
     let term = history.borrow().last().summary.vote.map_or(1, |vote| vote.leader_id.term + 1);
     loop {
@@ -255,7 +255,7 @@ fn confirm(history: &RefCell<History>, through: usize) {
 }
 
 #[test]
-fn whatever_the_crash_the_log_is_a_prefix_with_everything_confirmed() {
+fn crash_recovery_yields_prefix_with_all_acknowledged_records() {
     run_seeds(40, |seed| {
         let world = World::new(seed);
         let machine = world.machine("controller");
@@ -323,7 +323,7 @@ fn purged_segments_are_removed_and_the_vote_survives_them() {
 }
 
 #[test]
-fn a_failed_sync_is_final() {
+fn failed_sync_fails_all_later_writes() {
     let world = World::new(4);
     let machine = world.machine("controller");
     let disk = machine.disk();
@@ -345,8 +345,9 @@ async fn appended(store: &mut LogStore, entry: Entry) {
     answer.await.unwrap().unwrap();
 }
 
-/// A log of one segment: a vote, then entries as raft writes them, each confirmed and then noted as committed. The
-/// process is killed, so nothing ends the segment. Gives the machine's world, and the file's name and bytes.
+/// Writes a vote and three committed entries, then kills the process so that the segment has no end record.
+///
+/// Returns the simulated world, the machine and the segment's bytes.
 fn killed_log(seed: u64) -> (World, sakia_io::sim::Machine, Vec<u8>) {
     let world = World::new(seed);
     let machine = world.machine("controller");
@@ -373,7 +374,7 @@ fn killed_log(seed: u64) -> (World, sakia_io::sim::Machine, Vec<u8>) {
 const FIRST_SEGMENT: &str = "/meta/00000000000000000001.log";
 
 #[test]
-fn a_flipped_byte_anywhere_drops_no_confirmed_entry_without_a_word() {
+fn flipped_byte_never_silently_drops_acknowledged_entry() {
     let (_, _, bytes) = killed_log(5);
     let read = |bytes: &[u8]| {
         let mut contents = Contents::default();
@@ -396,11 +397,11 @@ fn a_flipped_byte_anywhere_drops_no_confirmed_entry_without_a_word() {
             }
         }
     }
-    assert!(refused > 5300, "{refused} of {used}: as many as the records have bytes, but for the last note");
+    assert!(refused > 5300, "{refused} of {used}: corruption must be detected in all records but the last");
 }
 
 #[test]
-fn a_sector_of_zeros_in_confirmed_entries_is_refused() {
+fn zeroed_sector_in_acknowledged_entries_is_detected() {
     let (_, _, bytes) = killed_log(6);
     let used = bytes.iter().rposition(|&byte| byte != 0).unwrap() + 1;
     for sector in (0..used - BLOCK).step_by(512) {
@@ -415,7 +416,7 @@ fn a_sector_of_zeros_in_confirmed_entries_is_refused() {
 }
 
 #[test]
-fn damage_below_what_was_confirmed_refuses_the_log_and_changes_nothing() {
+fn corrupt_log_fails_to_open_and_is_not_modified() {
     let (world, machine, bytes) = killed_log(7);
     let last_entry = bytes.windows(20).rposition(|window| window == [7; 20]).unwrap();
     machine.disk().damage(FIRST_SEGMENT, u64::try_from(last_entry).unwrap(), &[0xff]).unwrap();
@@ -430,7 +431,7 @@ fn damage_below_what_was_confirmed_refuses_the_log_and_changes_nothing() {
 }
 
 #[test]
-fn a_torn_end_is_dropped_and_the_log_goes_on() {
+fn torn_write_is_discarded_and_log_stays_writable() {
     let (world, machine, bytes) = killed_log(8);
     let last_note = bytes.iter().rposition(|&byte| byte != 0).unwrap();
     machine.disk().damage(FIRST_SEGMENT, u64::try_from(last_note).unwrap(), &[0xff]).unwrap();
@@ -447,7 +448,7 @@ fn a_torn_end_is_dropped_and_the_log_goes_on() {
 }
 
 #[test]
-fn after_a_clean_stop_any_damage_is_refused() {
+fn corruption_of_last_write_is_detected_after_clean_shutdown() {
     let world = World::new(9);
     let machine = world.machine("controller");
     let write = async {
@@ -470,7 +471,7 @@ fn after_a_clean_stop_any_damage_is_refused() {
 }
 
 #[test]
-fn another_nodes_log_is_refused() {
+fn log_of_another_node_is_rejected() {
     let world = World::new(6);
     let run = async {
         let folder = Path::new("/meta");
@@ -486,7 +487,7 @@ fn another_nodes_log_is_refused() {
 }
 
 #[test]
-fn a_last_segment_cut_at_any_byte_gives_a_prefix() {
+fn last_segment_truncated_at_any_byte_yields_prefix() {
     let mut bytes = Vec::new();
     let mut states = vec![(0, Contents::default())];
     let mut contents = Contents::default();
@@ -514,9 +515,9 @@ fn a_last_segment_cut_at_any_byte_gives_a_prefix() {
         let mut found = Contents::default();
         read_segment(&mut found, 1, 1, Place::Last, &torn).unwrap();
         let expected = states.iter().rev().find(|(end, _)| *end <= cut).unwrap();
-        // The bytes that are cut off may have been zeros.
+        // The truncated bytes may have been zeros, in which case the next record is intact.
         let later = states.iter().find(|(end, _)| *end > cut);
-        assert!(found == expected.1 || later.is_some_and(|(_, state)| found == *state), "cut at {cut}");
+        assert!(found == expected.1 || later.is_some_and(|(_, state)| found == *state), "truncated at {cut}");
     }
 }
 

@@ -1,11 +1,11 @@
-//! The one task that writes the controller's log: segments, group commit, removal of old segments.
+//! The task that writes the metadata log, with group commit, segment rolling and segment deletion.
 //!
-//! Path: from the jobs of `LogStore` to the disk and back to their callbacks. All jobs that wait go into one write and
-//! one sync; the next write begins after it. A write begins on a block that holds nothing yet, so a torn write cannot
-//! take what was synced before; its mark says how far that is, so that rot there is not taken for a torn write.
+//! Queued jobs are combined into one write and one sync, and the next write starts only afterwards. Each write starts
+//! on an unused block, so a torn write cannot destroy synced data. Its mark records the synced position, so that
+//! corruption below that position is not mistaken for a torn write.
 //!
-//! Invariant: jobs reach the disk in the order in which they were sent, votes among entries. The first error is final:
-//! every later job gets it, and the node must stop. Rule: R6.
+//! Jobs, including votes, reach the disk in the order in which they were sent. After the first error every later job
+//! fails, and the node must stop (R6).
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,19 +20,19 @@ use super::replay::{BLOCK, ReadSegment, Summary};
 use crate::limits::{LOG_JOBS_PER_WRITE_MAX, LOG_RECORD_BYTES_MAX, LOG_WRITE_BYTES_SOFT_MAX};
 use crate::raft_types::Quorum;
 
-/// Records to write, and who waits for them.
+/// Records to write, and the waiter to notify afterwards.
 pub(crate) struct Job {
     pub(crate) records: Vec<Record>,
     pub(crate) waiter: Waiter,
 }
 
-/// Who waits for a job.
+/// How the completion of a job is reported.
 pub(crate) enum Waiter {
-    /// Raft, for entries: called after the sync.
+    /// Raft's callback for appended entries, which is called after the sync.
     Flushed(IOFlushed<Quorum>),
-    /// A caller of `LogStore`: answered after the sync.
+    /// A channel to a `LogStore` caller, which is notified after the sync.
     Reply(oneshot::Sender<io::Result<()>>),
-    /// Nobody: written with the next write, without a sync of its own.
+    /// The job has no waiter and does not require a sync.
     Nobody,
 }
 
@@ -44,33 +44,33 @@ impl Waiter {
         };
         match self {
             Self::Flushed(callback) => callback.io_completed(result),
-            Self::Reply(reply) => drop(reply.send(result)), // the caller is gone: nothing to tell
+            Self::Reply(reply) => drop(reply.send(result)), // A send error only means that the caller stopped waiting.
             Self::Nobody => {}
         }
     }
 }
 
-/// The log's open end.
+/// The state of the log writer task.
 pub(crate) struct Writer {
     folder: PathBuf,
     node: u64,
     segment_bytes: usize,
     arena: Arena,
-    /// All segments, the one being written last.
+    /// All segments, oldest first. The last one is the active segment.
     segments: VecDeque<Segment>,
-    /// The file of the last segment.
+    /// The file of the active segment.
     file: File,
-    /// Where the next write goes in it: a multiple of `BLOCK`.
+    /// The position of the next write, which is a multiple of `BLOCK`.
     position: usize,
-    /// Everything below it is synced.
+    /// The position up to which the active segment is synced.
     synced: usize,
-    /// How long it may become; one block is kept for `Record::End`.
+    /// The maximum size of the active segment, including one block reserved for `Record::End`.
     capacity: usize,
-    /// What the written records say.
+    /// The log summary as of the last written record.
     summary: Summary,
 }
 
-/// What must be known of a segment to remove it.
+/// The information needed to decide when a segment can be deleted.
 #[derive(Clone, Copy)]
 struct Segment {
     number: u64,
@@ -83,12 +83,12 @@ impl From<&ReadSegment> for Segment {
     }
 }
 
-/// How to write a log.
+/// The configuration of the log writer.
 #[derive(Clone, Debug)]
 pub(crate) struct WriterSettings {
     pub(crate) folder: PathBuf,
     pub(crate) node: u64,
-    /// Space reserved for a segment.
+    /// The disk space that is preallocated for each segment.
     pub(crate) segment_bytes: usize,
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn segment_path(folder: &Path, number: u64) -> PathBuf {
 }
 
 impl Writer {
-    /// Begins a new segment behind those that were read. The last of them was ended by `end_segment`.
+    /// Starts a new segment after the replayed ones. The last of those must have been closed with [`end_segment`].
     pub(crate) async fn begin(settings: WriterSettings, read: &[ReadSegment], summary: Summary) -> io::Result<Self> {
         let WriterSettings { folder, node, segment_bytes } = settings;
         let number = read.last().map_or(1, |last| last.number + 1);
@@ -108,7 +108,9 @@ impl Writer {
         Ok(Self { folder, node, segment_bytes, arena, segments, file, position, synced: position, capacity, summary })
     }
 
-    /// Writes until all senders are gone, then ends the segment: after a clean stop any damage in it is known for what it is.
+    /// Writes jobs until all senders are dropped, then closes the segment.
+    ///
+    /// After a clean shutdown, replay can therefore recognize any invalid record as corruption.
     pub(crate) async fn run(mut self, mut jobs: mpsc::Receiver<Job>) {
         let mut failed: Option<io::Result<()>> = None;
         let mut batch = Vec::new();
@@ -131,7 +133,7 @@ impl Writer {
                 if let Err(error) = &result
                     && failed.is_none()
                 {
-                    tracing::error!(%error, folder = %self.folder.display(), "controller log failed, it takes no more");
+                    tracing::error!(%error, folder = %self.folder.display(), "failed to write the metadata log; rejecting all further writes");
                     failed = Some(result);
                 }
             }
@@ -139,7 +141,7 @@ impl Writer {
         if failed.is_none()
             && let Err(error) = self.end().await
         {
-            tracing::error!(%error, folder = %self.folder.display(), "controller log was not ended");
+            tracing::error!(%error, folder = %self.folder.display(), "failed to close the metadata log segment");
         }
     }
 
@@ -155,7 +157,7 @@ impl Writer {
             self.file.sync().await?;
             self.synced = self.position;
         }
-        let current = self.segments.back_mut().expect("the segment being written");
+        let current = self.segments.back_mut().expect("there is always an active segment");
         current.highest = current.highest.max(group.highest);
         let purged_before = self.summary.purged;
         for record in &group.summary {
@@ -167,10 +169,10 @@ impl Writer {
         Ok(())
     }
 
-    /// Ends the segment and begins the next, with room for `len` bytes.
+    /// Closes the active segment and starts a new one with space for at least `len` bytes.
     async fn roll(&mut self, len: usize) -> io::Result<()> {
         self.end().await?;
-        let number = self.segments.back().expect("the segment being written").number + 1;
+        let number = self.segments.back().expect("there is always an active segment").number + 1;
         let room = self.segment_bytes.max(len + 3 * BLOCK);
         (self.file, self.position, self.capacity) =
             make_segment(&self.folder, &self.arena, number, self.node, room, self.summary).await?;
@@ -185,7 +187,7 @@ impl Writer {
         end_segment(&self.file, &self.arena, self.position, &bytes).await
     }
 
-    /// Removes the oldest segments as long as every entry in them is purged.
+    /// Deletes the oldest segments whose entries have all been purged.
     async fn remove_old(&mut self) -> io::Result<()> {
         let purged = self.summary.purged.map(|id| id.index);
         while self.segments.len() > 1
@@ -199,9 +201,9 @@ impl Writer {
     }
 }
 
-/// Jobs that are written together.
+/// The jobs that are combined into one write.
 struct Group {
-    /// Begins with room for the mark.
+    /// The encoded records, preceded by space for the write mark.
     bytes: Vec<u8>,
     waiters: Vec<Waiter>,
     summary: Vec<Record>,
@@ -215,7 +217,7 @@ impl Group {
         Self { bytes, waiters: Vec::new(), summary: Vec::new(), highest: None, needs_sync: false }
     }
 
-    /// Where the write goes is known only when it is complete.
+    /// Fills in the write mark. The position is known only once the batch is complete, because it may roll the segment.
     fn mark(&mut self, position: usize, synced: usize) {
         put_mark(&mut self.bytes, position, synced);
     }
@@ -233,15 +235,15 @@ impl Group {
     }
 }
 
-/// Writes the mark into the room at the beginning of a write.
+/// Encodes the write mark into the space reserved at the start of `write`.
 fn put_mark(write: &mut [u8], position: usize, synced: usize) {
     let mark = WriteMark { position: to_u64(position), synced: to_u64(synced), len: to_u64(write.len()) };
     let mut bytes = Vec::with_capacity(MARK_LEN);
     put_record(&Record::Write(mark), &mut bytes);
-    write.first_chunk_mut::<MARK_LEN>().expect("a write begins with room for its mark").copy_from_slice(&bytes);
+    write.first_chunk_mut::<MARK_LEN>().expect("space for the write mark is reserved").copy_from_slice(&bytes);
 }
 
-/// Writes the last record of a segment behind `good` bytes, which stand at `position`, cuts the rest off, and syncs it.
+/// Writes `good` followed by the end record at `position`, truncates the rest of the file and syncs it.
 pub(crate) async fn end_segment(file: &File, arena: &Arena, position: usize, good: &[u8]) -> io::Result<()> {
     let mut bytes = good.to_vec();
     put_record(&Record::End, &mut bytes);
@@ -262,15 +264,15 @@ async fn make_segment(
     let file = File::open(&segment_path(folder, number), options).await?;
     match file.allocate(to_u64(capacity)).await {
         Err(error) if error.kind() != io::ErrorKind::Unsupported => return Err(error),
-        _ => {} // a file system that cannot reserve space makes syncs slower, not wrong
+        _ => {} // Without preallocation, syncs are slower but still correct.
     }
-    file.truncate(to_u64(capacity)).await?; // so that a later sync need not record a new size
+    file.truncate(to_u64(capacity)).await?; // Setting the size now saves a metadata update in later syncs.
     let mut bytes = Vec::new();
     put_record(&Record::Segment { number, node }, &mut bytes);
     for record in summary.records() {
         put_record(&record, &mut bytes);
     }
-    assert!(bytes.len() <= BLOCK, "the beginning of a segment fits one block");
+    assert!(bytes.len() <= BLOCK, "the segment header must fit in one block");
     write_at(&file, arena, 0, &bytes).await?;
     file.sync().await?;
     fs::sync_dir(folder).await?;
@@ -278,10 +280,10 @@ async fn make_segment(
 }
 
 async fn write_at(file: &File, arena: &Arena, position: usize, bytes: &[u8]) -> io::Result<()> {
-    assert!(position.is_multiple_of(BLOCK), "a write begins on a block");
+    assert!(position.is_multiple_of(BLOCK), "a write must start on a block boundary");
     let chunk = arena.chunk(bytes.len().next_multiple_of(BLOCK));
     let mut chunk = chunk.map_err(|error| io::Error::new(io::ErrorKind::OutOfMemory, error))?;
-    let range = chunk.append(bytes).expect("the chunk was made for these bytes");
+    let range = chunk.append(bytes).expect("the chunk was allocated for these bytes");
     file.write_range(chunk.blocks(range), to_u64(position)).await
 }
 

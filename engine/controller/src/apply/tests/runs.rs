@@ -1,4 +1,4 @@
-//! Partitions whose topic is acknowledged by objects: R14, R15, R18.
+//! Tests for partitions with `remote.wal.ack=object` (R14, R15, R18).
 
 use super::*;
 use crate::election::is_unclean;
@@ -33,7 +33,7 @@ impl Cluster {
         self.apply(self.run(start)).unwrap()
     }
 
-    /// Sets `remote.wal.ack` of the topic.
+    /// Sets the topic's `remote.wal.ack`.
     fn want(&mut self, value: &str) {
         let change = ConfigChange {
             name: "remote.wal.ack".to_owned(),
@@ -60,7 +60,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_run_is_opened_once_and_by_the_leader_of_this_epoch_only() {
+fn only_current_leader_opens_wal_epoch_and_only_once() {
     let mut cluster = with_object_topic();
     let refusal = |cluster: &mut Cluster, change: &dyn Fn(&mut OpenRun)| {
         let mut command = cluster.run(0);
@@ -80,7 +80,7 @@ fn a_run_is_opened_once_and_by_the_leader_of_this_epoch_only() {
 
     assert_eq!(cluster.open(0).events.len(), 1);
     let again = cluster.open(5);
-    assert_eq!((again.events.len(), again.refused.len()), (0, 0), "what was opened first stands");
+    assert_eq!((again.events.len(), again.refused.len()), (0, 0), "a retry does not change the open WAL epoch");
     assert_eq!(cluster.starts(), [(0, 0)]);
     cluster.fence(1);
     assert_eq!(cluster.leader(), Some(2));
@@ -90,20 +90,20 @@ fn a_run_is_opened_once_and_by_the_leader_of_this_epoch_only() {
     cluster.apply(registration(1, 9)).unwrap();
     cluster.unfence(1);
     let back = cluster.apply(cluster.run(29)).unwrap();
-    assert!(matches!(back.refused[..], [(0, CommandError::InvalidRequest { .. })]), "ends of runs never go back");
+    assert!(matches!(back.refused[..], [(0, CommandError::InvalidRequest { .. })]), "start offsets never decrease");
 }
 
 #[test]
-fn objects_confirm_once_the_bucket_holds_the_log_from_its_start_on() {
+fn switch_to_object_ack_requires_wal_to_cover_log_start() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
     let refused = |decision: Decision| matches!(decision.refused[..], [(0, CommandError::InvalidRequest { .. })]);
-    assert!(refused(cluster.apply(cluster.run(0)).unwrap()), "replicas acknowledge this topic");
+    assert!(refused(cluster.apply(cluster.run(0)).unwrap()), "the topic uses replica acknowledgement");
     cluster.want("object");
-    assert!(refused(cluster.switch(WalAck::Object, 40)), "no run is open");
+    assert!(refused(cluster.switch(WalAck::Object, 40)), "no WAL epoch is open");
     cluster.open(40);
     assert!(refused(cluster.switch(WalAck::Object, 39)));
-    assert!(refused(cluster.switch(WalAck::Replica, 40)), "that is not what the topic says");
+    assert!(refused(cluster.switch(WalAck::Replica, 40)), "the mode does not match the topic config");
     assert_eq!(cluster.partition().wal_ack, WalAck::Replica);
     assert_eq!(cluster.switch(WalAck::Object, 40).events.len(), 1);
     assert_eq!(cluster.partition().wal_ack, WalAck::Object);
@@ -111,7 +111,7 @@ fn objects_confirm_once_the_bucket_holds_the_log_from_its_start_on() {
 }
 
 #[test]
-fn until_then_leaders_come_from_the_isr_and_begin_their_runs_anew() {
+fn before_switch_leaders_come_from_isr_and_reset_wal_epochs() {
     let mut cluster = Cluster::with_brokers(3);
     cluster.create(&[&[1, 2, 3]]);
     cluster.want("object");
@@ -119,41 +119,41 @@ fn until_then_leaders_come_from_the_isr_and_begin_their_runs_anew() {
     cluster.apply(cluster.change(&[1, 2])).unwrap();
     cluster.fence(1);
     cluster.open(30);
-    assert_eq!(cluster.starts(), [(1, 30)], "the one before it was not joined to this log");
+    assert_eq!(cluster.starts(), [(1, 30)], "the previous WAL epoch is dropped");
     cluster.fence(2);
-    assert_eq!(cluster.leader(), None, "broker 3 may lack what the others acknowledged");
+    assert_eq!(cluster.leader(), None, "broker 3 may be missing acknowledged records");
 }
 
 #[test]
-fn replicas_confirm_again_with_an_isr_that_has_everything() {
+fn switch_to_replica_ack_requires_current_isr_and_clears_elr() {
     let mut cluster = with_object_topic();
     cluster.open(0);
     cluster.want("replica");
     let stale = cluster.ack_switch(WalAck::Replica, 0);
     cluster.apply(cluster.change(&[1])).unwrap();
     let late = cluster.apply(stale).unwrap();
-    assert_eq!(late.refused, [(0, CommandError::InvalidUpdateVersion)], "it was said of another ISR");
+    assert_eq!(late.refused, [(0, CommandError::InvalidUpdateVersion)], "the ISR has changed");
     cluster.switch(WalAck::Replica, 0);
     let partition = cluster.partition();
     assert_eq!((partition.wal_ack, &partition.runs[..], &partition.elr[..]), (WalAck::Replica, &[][..], &[][..]));
     cluster.fence(1);
-    assert_eq!(cluster.leader(), None, "broker 2 had left the ISR, and objects count no more");
+    assert_eq!(cluster.leader(), None, "broker 2 is outside the ISR and cannot recover from the WAL");
 }
 
 #[test]
-fn a_partition_leaves_a_live_broker_with_an_open_run_by_its_word_or_a_fence_only() {
+fn leader_with_open_wal_epoch_keeps_partition_until_fenced() {
     let mut cluster = with_object_topic();
     cluster.open(0);
     let (broker, broker_epoch) = (id(1), cluster.epoch(1));
     cluster.apply(ControlledShutdown { broker, broker_epoch }).unwrap();
     cluster.fence(3);
-    assert_eq!(cluster.leader(), Some(1), "it is about to stop, and still acknowledges");
+    assert_eq!(cluster.leader(), Some(1), "a stopping leader still acknowledges writes");
     cluster.fence(1);
     assert_eq!((cluster.leader(), cluster.leader_epoch()), (Some(2), 1));
 }
 
 #[test]
-fn whoever_is_given_a_partition_begins_where_the_run_before_it_was_said_to_end() {
+fn new_leader_starts_at_end_offset_of_leadership_transfer() {
     let mut cluster = with_object_topic();
     cluster.open(0);
     let mut given = cluster.hand_over(2);
@@ -170,26 +170,26 @@ fn whoever_is_given_a_partition_begins_where_the_run_before_it_was_said_to_end()
 }
 
 #[test]
-fn whoever_is_assigned_may_lead_and_that_is_no_unclean_election() {
+fn any_replica_is_elected_cleanly_with_object_ack() {
     let mut cluster = with_object_topic();
     cluster.open(0);
     let change = cluster.change(&[1]);
     cluster.apply(change).unwrap();
     cluster.fence(1);
-    assert_eq!((cluster.leader(), cluster.isr()), (Some(2), vec![2]), "it had left the ISR");
+    assert_eq!((cluster.leader(), cluster.isr()), (Some(2), vec![2]), "broker 2 is elected from outside the ISR");
     assert_eq!(cluster.partition().recovery, LeaderRecovery::Recovered);
 }
 
 #[test]
-fn a_fenced_process_that_had_runs_serves_again_only_as_a_new_registration() {
+fn fenced_broker_with_wal_epochs_must_register_again() {
     let mut cluster = with_object_topic();
     cluster.open(0);
     let (broker, broker_epoch) = (id(1), cluster.epoch(1));
     cluster.fence(1);
     let back = cluster.apply(UnfenceBroker { broker, broker_epoch });
-    assert_eq!(back, Err(CommandError::StaleBrokerEpoch { broker }), "its stream is sealed by now, or will be");
+    assert_eq!(back, Err(CommandError::StaleBrokerEpoch { broker }), "its WAL stream may be sealed");
     cluster.apply(registration(1, 1)).unwrap();
-    assert!(cluster.epoch(1) > broker_epoch, "the same process, another epoch");
+    assert!(cluster.epoch(1) > broker_epoch, "the same process gets a new broker epoch");
     cluster.unfence(1);
     assert!(cluster.image.brokers[&broker].is_active());
     cluster.fence(2);
@@ -197,7 +197,7 @@ fn a_fenced_process_that_had_runs_serves_again_only_as_a_new_registration() {
 }
 
 #[test]
-fn runs_below_the_log_start_are_forgotten_and_the_others_survive_the_byte_form() {
+fn wal_epochs_below_log_start_are_pruned_and_rest_round_trip() {
     let mut cluster = with_object_topic();
     cluster.open(0);
     for (broker, start) in [(1, 10), (2, 20), (1, 30)] {
@@ -212,13 +212,13 @@ fn runs_below_the_log_start_are_forgotten_and_the_others_survive_the_byte_form()
     let mut command = cluster.run(start);
     command.runs[0].log_start = Offset::new(20);
     cluster.apply(command).unwrap();
-    assert_eq!(cluster.starts(), [(2, 20), (3, 30), (4, 40)], "the one that ends at 20 holds nothing above it");
+    assert_eq!(cluster.starts(), [(2, 20), (3, 30), (4, 40)], "the WAL epoch that ends at 20 is pruned");
     let image = Image::decode(&cluster.image.encode()).unwrap();
     assert_eq!(image, cluster.image);
 }
 
 #[test]
-fn the_floor_of_a_stream_never_falls_is_frozen_by_a_fence_and_forgotten_with_its_last_run() {
+fn stream_floor_is_monotonic_frozen_by_fencing_and_removed_with_last_wal_epoch() {
     let mut cluster = with_object_topic();
     cluster.open(0);
     let (broker, broker_epoch) = (id(1), cluster.epoch(1));
@@ -233,7 +233,7 @@ fn the_floor_of_a_stream_never_falls_is_frozen_by_a_fence_and_forgotten_with_its
     cluster.fence(1);
     assert_eq!(cluster.apply(floor(9)), Err(CommandError::StaleBrokerEpoch { broker }));
     cluster.apply(registration(1, 8)).unwrap();
-    assert_eq!(known(&cluster), Some(5), "its last run is not followed yet");
+    assert_eq!(known(&cluster), Some(5), "its WAL epoch has no successor yet");
     assert_eq!(Image::decode(&cluster.image.encode()).unwrap(), cluster.image);
     cluster.open(10);
     cluster.apply(registration(1, 9)).unwrap();
@@ -241,7 +241,7 @@ fn the_floor_of_a_stream_never_falls_is_frozen_by_a_fence_and_forgotten_with_its
 }
 
 #[test]
-fn an_unclean_election_has_a_waiting_leader_go_on_before_what_the_bucket_lacks() {
+fn unclean_election_lets_recovering_leader_skip_missing_wal_objects() {
     let mut cluster = with_object_topic();
     let elect = |cluster: &mut Cluster| {
         let election = ElectLeaders { election: Election::Unclean, partitions: vec![key(0)] };
@@ -250,25 +250,25 @@ fn an_unclean_election_has_a_waiting_leader_go_on_before_what_the_bucket_lacks()
         (refused.into_iter().next().map(|(_, why)| why), is_unclean(&before, cluster.partition()))
     };
     let needless = (Some(CommandError::ElectionNotNeeded), false);
-    assert_eq!(elect(&mut cluster), needless, "there is nothing yet that could be missing");
+    assert_eq!(elect(&mut cluster), needless, "there is no WAL epoch to recover");
     cluster.open(0);
     let mut given = cluster.hand_over(2);
     given.partitions[0].end = Offset::new(100);
     cluster.apply(given).unwrap();
     cluster.open(100);
-    assert_eq!(elect(&mut cluster), needless, "it leads");
+    assert_eq!(elect(&mut cluster), needless, "the leader has finished recovery");
     cluster.fence(2);
     assert_eq!(elect(&mut cluster), (None, true));
-    assert_eq!((cluster.leader(), cluster.leader_epoch()), (Some(1), 3), "the same one begins anew");
-    assert_eq!(elect(&mut cluster), needless, "it was told");
+    assert_eq!((cluster.leader(), cluster.leader_epoch()), (Some(1), 3), "the same leader gets a new epoch");
+    assert_eq!(elect(&mut cluster), needless, "unclean recovery was already requested");
     cluster.open(60);
     assert_eq!(cluster.starts(), [(0, 0), (3, 60)]);
     assert_eq!(cluster.partition().runs[0].end, Some(Offset::new(60)));
-    assert_eq!(cluster.partition().recovery, LeaderRecovery::Recovered, "the next one waits again");
+    assert_eq!(cluster.partition().recovery, LeaderRecovery::Recovered, "the next recovery is clean again");
 }
 
 #[test]
-fn where_a_log_starts_is_remembered_while_the_bucket_holds_it() {
+fn log_start_offset_is_tracked_while_wal_epochs_exist() {
     let mut cluster = with_object_topic();
     let open = |cluster: &mut Cluster, log_start| {
         let mut command = cluster.run(cluster.partition().runs.last().map_or(0, |run| run.start.get()));
@@ -278,7 +278,11 @@ fn where_a_log_starts_is_remembered_while_the_bucket_holds_it() {
         cluster.partition().log_start.get()
     };
     assert_eq!(open(&mut cluster, 0), 0);
-    assert_eq!([30, 20].map(|log_start| open(&mut cluster, log_start)), [30, 30], "what was said first comes late");
+    assert_eq!(
+        [30, 20].map(|log_start| open(&mut cluster, log_start)),
+        [30, 30],
+        "a delayed request does not lower the offset"
+    );
     assert_eq!(cluster.partition().runs.len(), 1);
     cluster.fence(1);
     assert_eq!(open(&mut cluster, 35), 35);
@@ -288,7 +292,7 @@ fn where_a_log_starts_is_remembered_while_the_bucket_holds_it() {
 }
 
 #[test]
-fn leaders_are_forgotten_whose_records_lie_elsewhere_or_who_wrote_none() {
+fn empty_and_tiered_wal_epochs_are_pruned() {
     let mut cluster = with_object_topic();
     let lead = |cluster: &mut Cluster, start, elsewhere| {
         let mut command = cluster.run(start);
@@ -302,8 +306,8 @@ fn leaders_are_forgotten_whose_records_lie_elsewhere_or_who_wrote_none() {
     };
     assert_eq!(lead(&mut cluster, 0, 0).0, [0]);
     assert_eq!(lead(&mut cluster, 10, 0).0, [0, 10]);
-    assert_eq!(lead(&mut cluster, 10, 0).0, [0, 10], "the one before wrote nothing");
-    assert_eq!(lead(&mut cluster, 20, 9).0, [0, 10, 20], "a segment ends within the first run");
+    assert_eq!(lead(&mut cluster, 10, 0).0, [0, 10], "the previous WAL epoch was empty");
+    assert_eq!(lead(&mut cluster, 20, 9).0, [0, 10, 20], "the first WAL epoch is only partly tiered");
     assert_eq!(lead(&mut cluster, 30, 10).0, [10, 20, 30]);
     assert_eq!(lead(&mut cluster, 40, 35).0, [30, 40]);
     let max = i64::try_from(RUNS_MAX).unwrap();
@@ -312,11 +316,11 @@ fn leaders_are_forgotten_whose_records_lie_elsewhere_or_who_wrote_none() {
     }
     let full = lead(&mut cluster, 40 + max, 35).1;
     assert!(matches!(full[..], [(0, CommandError::TooMany { .. })]), "{full:?}");
-    assert_eq!(lead(&mut cluster, 40 + max, 41).1, [], "the slow store has taken something");
+    assert_eq!(lead(&mut cluster, 40 + max, 41).1, [], "tiering frees entries in the list");
 }
 
 #[test]
-fn a_leader_has_those_before_it_forgotten_once_it_needs_nothing_of_theirs() {
+fn leader_prunes_older_wal_epochs_once_they_are_tiered() {
     let mut cluster = with_object_topic();
     cluster.open(0);
     cluster.fence(1);
@@ -333,7 +337,7 @@ fn a_leader_has_those_before_it_forgotten_once_it_needs_nothing_of_theirs() {
 }
 
 #[test]
-fn another_broker_takes_over_what_the_bucket_holds_once_no_replica_is_live() {
+fn offline_partition_is_reassigned_to_active_broker() {
     let mut cluster = with_object_topic();
     cluster.open(0);
     let take = |cluster: &Cluster, replicas: &[i32]| {
@@ -353,5 +357,5 @@ fn another_broker_takes_over_what_the_bucket_holds_once_no_replica_is_live() {
     assert_eq!(cluster.partition().replicas, [id(3), id(1)]);
     assert_eq!(cluster.apply(late).unwrap().refused, [(0, CommandError::InvalidUpdateVersion)]);
     cluster.open(20);
-    assert_eq!(cluster.starts(), [(0, 0), (3, 20)], "it reads what the others put there");
+    assert_eq!(cluster.starts(), [(0, 0), (3, 20)], "the new leader recovers from the previous WAL epoch");
 }
