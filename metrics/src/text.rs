@@ -327,7 +327,7 @@ mod tests {
             family.with(&["0"]).set(5);
             family.with(&["1"]).set(-1);
         }
-        registry.gauges(Description::new("nothing", "Of nobody.").labels(&["shard"]).whole(Whole::Mean));
+        registry.gauges(Description::new("nothing", "Never set.").labels(&["shard"]).whole(Whole::Mean));
         let mut out = String::new();
         registry.render(&mut out);
         let shown: Vec<&str> = out.lines().filter(|line| !line.starts_with('#')).collect();

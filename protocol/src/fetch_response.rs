@@ -5,8 +5,8 @@
 //! throttle_time_ms i32 · error_code i16 · session_id i32 (7..) · topics [
 //!   name string (..=12) or topic_id uuid (13..) · partitions [
 //!     index i32 · error_code i16 · high_watermark i64 · last_stable_offset i64 · log_start_offset i64 (5..)
-//!     · aborted_transactions nullable [ producer_id i64 · first_offset i64 · tags ] · preferred_read_replica i32 (11..)
-//!     · records bytes
+//!     · aborted_transactions nullable [ producer_id i64 · first_offset i64 · tags ]
+//!     · preferred_read_replica i32 (11..) · records bytes
 //!     · tags (12..): 0 diverging_epoch { epoch i32 · end_offset i64 · tags }
 //!                    1 current_leader { leader_id i32 · leader_epoch i32 · tags }
 //!                    2 snapshot_id { end_offset i64 · epoch i32 · tags } ] · tags ]
