@@ -1,6 +1,4 @@
-//! Looking at groups and ending them: DescribeGroups, ListGroups, DeleteGroups, OffsetDelete, and the retention of offsets.
-//!
-//! Pure.
+//! Group administration: `DescribeGroups`, `ListGroups`, `DeleteGroups`, `OffsetDelete` and offset expiration.
 
 use std::collections::BTreeSet;
 
@@ -18,11 +16,13 @@ use super::records::GroupRecord;
 use super::request::{Clock, Effects, GroupAnswer, GroupBody, Ticket};
 use super::turn::Then;
 
-/// The type of every group here, by Kafka's name.
+/// Kafka's name for the only group type that is supported.
 const CLASSIC: &str = "classic";
 
-/// What the filters of a ListGroups request come to: names in any case, and none for all. Read once, as a request may be full of
-/// names and a broker full of groups.
+/// Resolves the state and type filters of a `ListGroups` request to the matching states.
+///
+/// Names are case-insensitive, and an empty filter matches everything. The filters are resolved once, because both the
+/// number of names and the number of groups can be large.
 #[must_use]
 pub fn states_named(states: &[String], types: &[String]) -> Vec<State> {
     let named =
@@ -36,7 +36,7 @@ pub fn states_named(states: &[String], types: &[String]) -> Vec<State> {
 impl Coordinator {
     pub(super) fn describe(&self, group_id: &str, version: i16) -> GroupAnswer {
         let Some(group) = self.groups.get(group_id) else {
-            // From version 6 on a group that does not exist is an error.
+            // Since version 6, describing an unknown group is an error.
             let error = if version >= 6 { ErrorCode::GroupIdNotFound } else { ErrorCode::None };
             return GroupAnswer::Describe(DescribedGroup {
                 error_code: error.code(),
@@ -52,7 +52,7 @@ impl Coordinator {
             group_instance_id: member.instance_id.clone(),
             client_id: member.client_id.clone(),
             client_host: member.client_host.clone(),
-            // Before a generation is stable, nobody can say which metadata and assignment belong together.
+            // Metadata and assignments are consistent with each other only in a stable group.
             member_metadata: protocol.map(|protocol| member.metadata(protocol)).unwrap_or_default(),
             member_assignment: protocol.map(|_| member.assignment.clone()).unwrap_or_default(),
         });
@@ -77,9 +77,9 @@ impl Coordinator {
         GroupAnswer::List { error: ErrorCode::None, groups: groups.collect() }
     }
 
-    /// Deletes a group without members, or some of its offsets.
+    /// Deletes an empty group, or some of a group's offsets.
     pub(super) fn delete(&mut self, ticket: Ticket, body: GroupBody, clock: Clock) -> Effects {
-        let group_id = body.group_id().expect("it names a group").to_owned();
+        let group_id = body.group_id().expect("a delete request has a group ID").to_owned();
         let Some(group) = self.groups.get(&group_id) else {
             return Effects::answer(ticket, body.refused(ErrorCode::GroupIdNotFound));
         };
@@ -120,7 +120,7 @@ impl Coordinator {
             Ok(answer) => answer,
             Err(error) => return Effects::answer(ticket, GroupBody::DeleteOffsets(asked).refused(error)),
         };
-        let group = self.groups.get_mut(&group_id).expect("the caller looked it up");
+        let group = self.groups.get_mut(&group_id).expect("the caller checked that the group exists");
         let rows = answer.topics.iter().flat_map(|topic| topic.partitions.iter().map(|row| (topic.name.as_str(), row)));
         let free = rows.filter(|(_, row)| row.error_code == 0).map(|(topic, row)| (topic, row.partition_index));
         let free: BTreeSet<(&str, i32)> = free.collect();
@@ -143,16 +143,17 @@ impl Coordinator {
         })
     }
 
-    /// Forgets offsets that are past their retention, and groups that keep nothing any more
-    /// (`offsets.retention.check.interval.ms`).
+    /// Deletes expired offsets, and groups that have neither members nor offsets.
+    ///
+    /// The broker calls this every `offsets.retention.check.interval.ms`.
     pub fn expire_offsets(&mut self, clock: Clock) -> Effects {
         let retention = self.settings().offsets_retention;
         let under_way = self.pending.offsets();
         let mut effects = Effects::default();
         for group_id in self.groups.keys().cloned().collect::<Vec<_>>() {
-            let group = self.groups.get_mut(&group_id).expect("its id was just read");
+            let group = self.groups.get_mut(&group_id).expect("the ID came from the group map");
             let mut gone = group.expired_offsets(clock.wall_ms, retention);
-            // These are committed anew, and what forgets them would stand behind that.
+            // Skip offsets with a commit in flight, because their tombstones would follow that commit in the log.
             gone.retain(|(topic, partition)| !under_way.contains(&(group_id.clone(), topic.clone(), *partition)));
             let mut records = forget_offsets(group, &group_id, gone);
             let is_over = group.state == State::Empty && group.promised.is_empty() && group.offsets.is_empty();
@@ -173,12 +174,12 @@ impl Coordinator {
         effects
     }
 
-    /// A topic is gone: nobody will read on from its offsets.
+    /// Deletes the committed offsets of a deleted topic from all groups.
     pub fn on_topic_deleted(&mut self, topic: &str, clock: Clock) -> Effects {
         let mut under_way = self.pending.forget(|_, name, _| name == topic);
         let mut effects = Effects::default();
         for group_id in self.groups.keys().cloned().collect::<Vec<_>>() {
-            let group = self.groups.get_mut(&group_id).expect("its id was just read");
+            let group = self.groups.get_mut(&group_id).expect("the ID came from the group map");
             let of_topic = group.offsets.iter().filter(|(name, ..)| *name == topic);
             let stored = of_topic.map(|(name, partition, _)| (name.to_owned(), partition));
             let gone: Vec<(String, i32)> = stored.chain(under_way.remove(&group_id).unwrap_or_default()).collect();
@@ -195,7 +196,7 @@ impl Coordinator {
     }
 }
 
-/// Gives the records that say so.
+/// Removes the offsets from the group and returns their tombstones.
 fn forget_offsets(group: &mut Group, group_id: &str, gone: Vec<(String, i32)>) -> Vec<GroupRecord> {
     for (topic, partition) in &gone {
         group.offsets.remove(topic, *partition);
@@ -209,7 +210,7 @@ fn tombstones(group_id: &str, offsets: Vec<(String, i32)>) -> Vec<GroupRecord> {
     offsets.into_iter().map(tombstone).collect()
 }
 
-/// Which offsets may be deleted: all of a group without members; of a live one those of topics that nobody subscribes to.
+/// Determines which offsets may be deleted. A group with members keeps the offsets of its subscribed topics.
 fn judge_offset_delete(group: &Group, asked: &OffsetDeleteRequest) -> Result<OffsetDeleteResponse, ErrorCode> {
     let subscribed = match group.state {
         State::Empty => BTreeSet::new(),

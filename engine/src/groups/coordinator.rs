@@ -1,9 +1,10 @@
-//! The coordinator of one partition of `__consumer_offsets`: all groups that are kept there.
+//! The group coordinator for one partition of `__consumer_offsets`.
 //!
-//! Pure. Path: the leader replays the partition ([`Coordinator::replay`], [`Coordinator::loaded`]), then requests come in
-//! ([`Coordinator::handle`]), appends end ([`Coordinator::append_finished`]) and time passes ([`Coordinator::on_time`]).
-//! When the leadership ends, [`Coordinator::resign`] answers everybody who still waits.
-//! Invariant: each ticket is answered exactly once; a group that is worth nothing is not kept.
+//! The partition's leader loads it with [`Coordinator::replay`] and [`Coordinator::finish_loading`]. The caller then
+//! drives it with requests ([`Coordinator::handle`]), append results ([`Coordinator::append_finished`]) and timers
+//! ([`Coordinator::on_timer`]). When leadership is lost, [`Coordinator::resign`] fails all pending requests.
+//!
+//! Each ticket gets exactly one response, and a group with no state is removed. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,55 +29,56 @@ use super::request::{
 };
 use super::turn::{Pending, Then, Turn};
 
-/// All groups of one partition.
+/// The state of all groups that map to one partition.
 #[derive(Debug)]
 pub struct Coordinator {
     settings: GroupSettings,
     pub(super) groups: BTreeMap<String, Group>,
-    /// When a group has to be looked at. May be too early, never too late.
+    /// The next timer of each group. A timer may fire before the group's deadline, but never after it.
     alarms: BTreeSet<(Duration, String)>,
     pub(super) pending: Pending,
     is_loading: bool,
 }
 
 impl Coordinator {
-    /// A coordinator that begins to load.
+    /// Creates a coordinator in the loading state.
     #[must_use]
     pub fn new(settings: GroupSettings) -> Self {
         let (groups, alarms) = (BTreeMap::new(), BTreeSet::new());
         Self { settings, groups, alarms, pending: Pending::default(), is_loading: true }
     }
 
-    /// A group, if it is kept here.
+    /// Looks up a group by ID.
     #[must_use]
     pub fn group(&self, group_id: &str) -> Option<&Group> {
         self.groups.get(group_id)
     }
 
-    /// Whether its log is still being replayed.
+    /// Returns whether the partition's log is still being replayed.
     #[must_use]
     pub fn is_loading(&self) -> bool {
         self.is_loading
     }
 
-    /// Number of groups.
+    /// Returns the number of groups.
     #[must_use]
     pub fn len(&self) -> usize {
         self.groups.len()
     }
 
-    /// Whether it keeps no group.
+    /// Returns whether there are no groups.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
 
-    /// Takes a record of the log, in order, before [`Self::loaded`].
+    /// Replays one record. Records must be replayed in log order, before [`Self::finish_loading`].
     ///
     /// # Errors
-    /// The record cannot be read. It is skipped: one damaged record must not make all groups unavailable.
+    /// A [`RecordError`] if the record cannot be decoded. The record is skipped, so that one corrupt record does not
+    /// make all groups unavailable.
     pub fn replay(&mut self, key: &Bytes, value: Option<&Bytes>) -> Result<(), RecordError> {
-        assert!(self.is_loading, "records are replayed before requests are taken");
+        assert!(self.is_loading, "records must be replayed before loading finishes");
         match GroupRecord::decode(key, value)? {
             None => {}
             Some(GroupRecord::Offset { group_id, topic, partition, committed }) => {
@@ -96,7 +98,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// The whole log was replayed: requests are taken from now on. Every member gets a fresh session.
+    /// Finishes loading and starts accepting requests. Every member gets a full session timeout.
     pub fn loaded(&mut self, clock: Clock) {
         self.is_loading = false;
         self.groups.retain(|_, group| !group.is_vacant());
@@ -109,7 +111,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes a request. Its answer comes with this call's effects or a later one's.
+    /// Handles a request. The response is in the effects of this call or of a later one.
     pub fn handle(&mut self, ticket: Ticket, request: GroupRequest, clock: Clock) -> Effects {
         if self.is_loading {
             return Effects::answer(ticket, request.body.refused(ErrorCode::CoordinatorLoadInProgress));
@@ -174,7 +176,7 @@ impl Coordinator {
         self.turn(&group_id, Uuid::ZERO, clock, |group, turn| group.commit(ticket, request, turn))
     }
 
-    /// Requests that only members of an existing group may send.
+    /// Handles a request that only members of an existing group may send.
     fn ask_member(&mut self, ticket: Ticket, body: GroupBody, clock: Clock) -> Effects {
         let group_id = body.group_id().expect("every request but List names a group").to_owned();
         if !self.groups.contains_key(&group_id) {
@@ -194,11 +196,11 @@ impl Coordinator {
         })
     }
 
-    /// An append ended: its records are committed, or could not be.
+    /// Completes an append whose records were committed or failed to commit.
     pub fn append_finished(&mut self, number: AppendNumber, stored: Result<(), ErrorCode>, clock: Clock) -> Effects {
         let Some((group_id, then)) = self.pending.take(number) else { return Effects::default() };
         if !self.groups.contains_key(&group_id) {
-            // Deleted meanwhile: the tombstones stand behind these records.
+            // The group was deleted in the meantime, and its tombstones follow these records in the log.
             return answer_without_group(then, stored);
         }
         self.turn(&group_id, Uuid::ZERO, clock, |group, turn| match then {
@@ -215,16 +217,16 @@ impl Coordinator {
         })
     }
 
-    /// When [`Self::on_time`] has something to do at the earliest.
+    /// Returns the earliest time at which [`Self::on_timer`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         self.alarms.first().map(|(alarm, _)| *alarm)
     }
 
-    /// Time passed.
+    /// Fires all timers that are due.
     pub fn on_time(&mut self, clock: Clock) -> Effects {
         let mut effects = Effects::default();
-        // Each group once per call, whatever it schedules for this very moment.
+        // Each group runs at most once per call, even if it schedules another timer for the current time.
         let later = self.alarms.split_off(&(clock.now + Duration::from_nanos(1), String::new()));
         for (_, group_id) in std::mem::replace(&mut self.alarms, later) {
             if let Some(group) = self.groups.get_mut(&group_id) {
@@ -237,7 +239,7 @@ impl Coordinator {
         effects
     }
 
-    /// The leadership of the partition ended: everybody who waits is told to look elsewhere.
+    /// Shuts down after leadership is lost, and fails all pending requests with `NOT_COORDINATOR`.
     pub fn resign(mut self) -> Effects {
         let mut effects = Effects::default();
         let thens: Vec<Then> = self.pending.take_all().collect();
@@ -257,7 +259,7 @@ impl Coordinator {
         effects
     }
 
-    /// Lets a group act, then schedules it anew, or forgets it.
+    /// Runs `operation` on an existing group, then reschedules its timer or removes the group if it has no state.
     pub(super) fn turn(
         &mut self,
         group_id: &str,
@@ -266,7 +268,7 @@ impl Coordinator {
         act: impl FnOnce(&mut Group, &mut Turn<'_>),
     ) -> Effects {
         let mut turn = new_turn(&self.settings, &mut self.pending, group_id.to_owned(), fresh, clock);
-        let group = self.groups.get_mut(group_id).expect("the caller looked it up");
+        let group = self.groups.get_mut(group_id).expect("the caller checked that the group exists");
         act(group, &mut turn);
         let effects = turn.effects;
         if group.is_vacant() && !self.pending.concerns(group_id) {
@@ -302,7 +304,7 @@ pub(super) fn new_turn<'a>(
     Turn { clock, settings, fresh, effects: Effects::default(), group_id, pending }
 }
 
-/// A group as it was stored: stable if it has members.
+/// Restores a group from its record. The group is stable if it has members, and empty otherwise.
 fn restored(kept: GroupState) -> Group {
     let mut group = Group::new(kept.state_since_ms.unwrap_or(0));
     group.generation = kept.generation;
@@ -365,7 +367,7 @@ fn leave(group: &mut Group, version: i16, request: &LeaveGroupRequest, turn: &mu
     LeaveGroupResponse { error_code: group.leave(&who, turn).code(), ..Default::default() }
 }
 
-/// Answers whoever waits for an append when there is no group any more to act on.
+/// Builds the response for a finished append whose group no longer exists.
 fn answer_without_group(then: Then, stored: Result<(), ErrorCode>) -> Effects {
     match (then, stored) {
         (Then::Assign { .. } | Then::Nothing, _) => Effects::default(),
@@ -382,7 +384,7 @@ fn answer_without_group(then: Then, stored: Result<(), ErrorCode>) -> Effects {
     }
 }
 
-/// What a client is told when the group's record could not be written.
+/// Maps the error from writing a group record to the error that the client receives.
 fn group_error(error: ErrorCode) -> ErrorCode {
     match error {
         ErrorCode::NotLeaderOrFollower | ErrorCode::KafkaStorageError | ErrorCode::NotCoordinator => {
@@ -397,7 +399,7 @@ fn group_error(error: ErrorCode) -> ErrorCode {
     }
 }
 
-/// What a client is told when its offsets could not be written.
+/// Maps the error from writing offsets to the error that the client receives.
 fn commit_error(error: ErrorCode) -> ErrorCode {
     match error {
         ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge => ErrorCode::InvalidCommitOffsetSize,

@@ -1,6 +1,7 @@
-//! The coordinators of one shard: one per partition of `__consumer_offsets` that is led here.
+//! The group coordinators of one shard, one for each `__consumer_offsets` partition that the shard leads.
 //!
-//! Pure. A request for a partition that is not led here gets NOT_COORDINATOR: the client asks FindCoordinator again.
+//! A request for any other partition fails with `NOT_COORDINATOR`, which makes the client send `FindCoordinator` again.
+//! This module performs no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use super::coordinator::Coordinator;
 use super::group::State;
 use super::request::{AppendNumber, Clock, Effects, GroupRequest, GroupSettings, Ticket};
 
-/// Coordinators by partition.
+/// A shard's coordinators, by partition.
 #[derive(Debug)]
 pub struct Coordinators {
     settings: GroupSettings,
@@ -20,36 +21,40 @@ pub struct Coordinators {
 }
 
 impl Coordinators {
-    /// None yet.
+    /// Creates an empty set of coordinators.
     #[must_use]
     pub fn new(settings: GroupSettings) -> Self {
         Self { settings, led: BTreeMap::new() }
     }
 
-    /// This shard leads the partition: its log is to be replayed into the coordinator that is returned, then
-    /// [`Coordinator::loaded`]. An older leadership must have been resigned.
+    /// Creates the coordinator for a partition that this shard now leads.
+    ///
+    /// The caller replays the log into it and then calls [`Coordinator::finish_loading`].
+    ///
+    /// # Panics
+    /// Panics if the partition's previous coordinator has not resigned.
     pub fn lead(&mut self, partition: PartitionIndex) -> &mut Coordinator {
         let before = self.led.insert(partition, Coordinator::new(self.settings.clone()));
-        assert!(before.is_none(), "partition {partition} of the offsets topic is led twice");
+        assert!(before.is_none(), "partition {partition} of __consumer_offsets already has a coordinator");
         self.led.get_mut(&partition).expect("it was just inserted")
     }
 
-    /// The coordinator of a partition that is led here.
+    /// Returns the partition's coordinator, if this shard leads the partition.
     pub fn get_mut(&mut self, partition: PartitionIndex) -> Option<&mut Coordinator> {
         self.led.get_mut(&partition)
     }
 
-    /// The partitions that are led here.
+    /// Returns the partitions that have a coordinator on this shard.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionIndex> {
         self.led.keys().copied()
     }
 
-    /// The leadership ended: everybody who waits is answered.
+    /// Removes the partition's coordinator and fails its pending requests.
     pub fn resign(&mut self, partition: PartitionIndex) -> Effects {
         self.led.remove(&partition).map(Coordinator::resign).unwrap_or_default()
     }
 
-    /// Takes a request for a group of this partition.
+    /// Routes a request to the partition's coordinator.
     pub fn handle(
         &mut self,
         partition: PartitionIndex,
@@ -63,7 +68,7 @@ impl Coordinators {
         }
     }
 
-    /// An append of this partition ended.
+    /// Reports the result of an append to the partition's coordinator.
     pub fn append_finished(
         &mut self,
         partition: PartitionIndex,
@@ -75,7 +80,7 @@ impl Coordinators {
         coordinator.map(|coordinator| coordinator.append_finished(number, stored, clock)).unwrap_or_default()
     }
 
-    /// Groups in each state, in the order of [`State::ALL`], and committed offsets of all of them.
+    /// Returns the number of groups in each state, in the order of [`State::ALL`], and the number of committed offsets.
     #[must_use]
     pub fn count(&self) -> ([usize; 4], usize) {
         let groups = || self.led.values().flat_map(|coordinator| coordinator.groups.values());
@@ -83,19 +88,20 @@ impl Coordinators {
         (in_state, groups().map(|group| group.offsets.len()).sum())
     }
 
-    /// When [`Self::on_time`] has something to do at the earliest.
+    /// Returns the earliest time at which [`Self::on_timer`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         self.led.values().filter_map(Coordinator::next_deadline).min()
     }
 
-    /// Time passed: what it brought about, by partition.
+    /// Fires all timers that are due, and returns the effects by partition.
     pub fn on_time(&mut self, clock: Clock) -> Vec<(PartitionIndex, Effects)> {
         self.each(|coordinator| coordinator.on_time(clock))
     }
 
-    /// Forgets offsets past their retention, by partition. A coordinator that loads does not know yet what it keeps: it is
-    /// looked at next time.
+    /// Deletes expired offsets, and returns the effects by partition.
+    ///
+    /// A coordinator that is still loading has incomplete state, so it is skipped until the next check.
     pub fn expire_offsets(&mut self, clock: Clock) -> Vec<(PartitionIndex, Effects)> {
         self.each(|coordinator| match coordinator.is_loading() {
             true => Effects::default(),
@@ -103,7 +109,7 @@ impl Coordinators {
         })
     }
 
-    /// A topic is gone: its offsets are forgotten. A coordinator that loads keeps them until their retention.
+    /// Deletes the offsets of a deleted topic. A coordinator that is still loading keeps them until they expire.
     pub fn on_topic_deleted(&mut self, topic: &str, clock: Clock) -> Vec<(PartitionIndex, Effects)> {
         self.each(|coordinator| match coordinator.is_loading() {
             true => Effects::default(),
@@ -126,7 +132,7 @@ mod tests {
     use crate::groups::records::GroupRecord;
 
     #[test]
-    fn a_coordinator_that_loads_forgets_nothing() {
+    fn loading_coordinator_deletes_no_offsets() {
         let partition = PartitionIndex::new(0);
         let committed = Committed {
             offset: Offset::new(9),

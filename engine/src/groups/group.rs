@@ -1,15 +1,17 @@
-//! One classic group: its state, its members, and the moves between states.
+//! The state machine of one classic consumer group. This module performs no I/O.
 //!
-//! Pure.
 //! ```text
-//!            join                all joined, or time is up            assignment stored
+//!            join               all joined, or timed out            assignment stored
 //!   Empty ─────────► PreparingRebalance ─────────► CompletingRebalance ─────────► Stable
-//!     ▲                  │     ▲                          │ member left, joined     │
-//!     └── nobody left ───┘     └──────────────────────────┴─── again, or lost ──────┘
+//!     ▲                  │     ▲                          │ member joined, left     │
+//!     └── no members ────┘     └──────────────────────────┴─── or timed out ────────┘
 //! ```
-//! A group without members, offsets and history is forgotten: it is then Dead, and nothing is kept for it.
-//! Invariant: the generation grows with each completed round; whoever carries another one is refused.
-//! Invariant: `static_members` names a member that exists, and that member carries the instance id.
+//!
+//! A group with no members, offsets or past generations is removed, and is reported as `Dead`.
+//!
+//! # Invariants
+//! - Each completed join phase increments the generation, and requests for another generation are rejected.
+//! - Each entry of `static_members` refers to an existing member that has that instance ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,24 +28,24 @@ use super::records::{GroupRecord, GroupState, MemberState};
 use super::request::{GroupAnswer, Ticket, join_refused};
 use super::turn::{Then, Turn};
 
-/// States of a classic group, by Kafka's names.
+/// The states of a classic group, named as in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum State {
-    /// No members; offsets may be kept.
+    /// The group has no members, but may have committed offsets.
     Empty,
-    /// Waits for all members to join.
+    /// The group is waiting for all members to join.
     PreparingRebalance,
-    /// Waits for the leader's assignment.
+    /// The group is waiting for the leader's assignment.
     CompletingRebalance,
-    /// Everybody has an assignment.
+    /// Every member has an assignment.
     Stable,
 }
 
 impl State {
-    /// In the order in which a group goes through them.
+    /// All states, in the order in which a group passes through them.
     pub const ALL: [Self; 4] = [Self::Empty, Self::PreparingRebalance, Self::CompletingRebalance, Self::Stable];
 
-    /// Kafka's name.
+    /// Returns Kafka's name for the state.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -55,25 +57,26 @@ impl State {
     }
 }
 
-/// Name of the state of a group that does not exist.
+/// The state name that is reported for a group that does not exist.
 pub const DEAD: &str = "Dead";
 
-/// A rebalance that waits for members.
+/// The join phase of a rebalance, in which the group waits for its members to rejoin.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Round {
     pub(super) deadline: Duration,
-    /// The first round of an empty group waits a fixed time, and goes on waiting while members come.
+    /// Set for the first rebalance of an empty group, which waits for `group.initial.rebalance.delay.ms` and extends
+    /// the wait while new members arrive.
     pub(super) first: Option<FirstRound>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FirstRound {
-    /// How much longer it may wait.
+    /// The time by which the delay can still be extended.
     pub(super) left: Duration,
     pub(super) member_came: bool,
 }
 
-/// A group.
+/// A classic consumer group.
 #[derive(Clone, Debug)]
 pub struct Group {
     pub(super) state: State,
@@ -83,17 +86,17 @@ pub struct Group {
     pub(super) leader: Option<String>,
     pub(super) members: BTreeMap<String, Member>,
     pub(super) static_members: BTreeMap<String, String>,
-    /// Member ids that were given out and have not joined: until when they are kept.
+    /// The member IDs that were issued but have not joined yet, each with its expiry time.
     pub(super) promised: BTreeMap<String, Duration>,
     pub(super) order: u64,
     pub(super) round: Option<Round>,
-    /// Until when every member must have sent its sync.
+    /// The time by which every member must have sent `SyncGroup`.
     pub(super) sync_deadline: Option<Duration>,
-    /// Whether this generation's assignment is on its way into the log.
+    /// Whether this generation's assignment is being written to the log.
     pub(super) is_storing: bool,
     pub(super) state_since_ms: i64,
     pub(super) offsets: Offsets,
-    /// The earliest deadline that is scheduled for this group.
+    /// The time of the timer that the coordinator has scheduled for this group.
     pub(super) alarm: Option<Duration>,
 }
 
@@ -118,25 +121,25 @@ impl Group {
         }
     }
 
-    /// Its state.
+    /// Returns the group's state.
     #[must_use]
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// Its generation.
+    /// Returns the group's generation ID.
     #[must_use]
     pub fn generation(&self) -> i32 {
         self.generation
     }
 
-    /// Number of members.
+    /// Returns the number of members.
     #[must_use]
     pub fn size(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether nothing is worth keeping: no member, no promise, no offset, no history.
+    /// Returns whether the group has no members, pending members, offsets or past generations, and can be removed.
     pub(super) fn is_vacant(&self) -> bool {
         self.state == State::Empty && self.generation == 0 && self.promised.is_empty() && self.offsets.is_empty()
     }
@@ -146,7 +149,7 @@ impl Group {
         self.state_since_ms = turn.clock.wall_ms;
     }
 
-    /// The earliest moment at which [`Self::on_time`] has something to do.
+    /// Returns the earliest time at which [`Self::on_timer`] must be called.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         let members = self.members.values().filter_map(|member| member.deadline);
         let promised = self.promised.values().copied();
@@ -154,13 +157,12 @@ impl Group {
         members.chain(promised).chain(rounds).min()
     }
 
-    /// The longest rebalance timeout of its members.
+    /// Returns the longest rebalance timeout of any member.
     pub(super) fn rebalance_timeout(&self) -> Duration {
         self.members.values().map(|member| member.rebalance_timeout).max().unwrap_or_default()
     }
 
-    /// Whether a member with these ids may speak for itself (KIP-345): a static member must be the one that holds its
-    /// instance id now.
+    /// Checks that the member exists and, if it is static, that it currently owns its instance ID (KIP-345).
     pub(super) fn check_member(&self, member_id: &str, instance_id: Option<&str>) -> Result<(), ErrorCode> {
         if let Some(instance) = instance_id {
             match self.static_members.get(instance) {
@@ -172,7 +174,7 @@ impl Group {
         if self.members.contains_key(member_id) { Ok(()) } else { Err(ErrorCode::UnknownMemberId) }
     }
 
-    /// Begins a round, if none is under way: everybody must join anew.
+    /// Starts a rebalance unless one is already in its join phase. All members must rejoin.
     pub(super) fn prepare(&mut self, turn: &mut Turn<'_>) {
         if self.state != State::PreparingRebalance {
             self.answer_syncs(ErrorCode::RebalanceInProgress, turn);
@@ -195,7 +197,7 @@ impl Group {
         Round { deadline: turn.now() + if first.is_some() { delay } else { longest }, first }
     }
 
-    /// Ends the round, if there is one that waits for nobody. Whoever was given an id and did not join had no part in anything.
+    /// Completes the join phase if all members have rejoined and there are no pending members or initial delay.
     pub(super) fn complete_if_all_joined(&mut self, turn: &mut Turn<'_>) {
         let waits_anyway = self.round.is_some_and(|round| round.first.is_some()) && !self.members.is_empty();
         let all_joined = self.members.values().all(|member| member.waiting_join.is_some());
@@ -204,7 +206,7 @@ impl Group {
         }
     }
 
-    /// The round's time is up.
+    /// Handles the join phase's timeout by extending the initial delay or completing the phase.
     pub(super) fn on_round_deadline(&mut self, turn: &mut Turn<'_>) {
         let Some(round) = self.round.as_mut() else { return };
         if let Some(first) = round.first.filter(|first| first.member_came && !first.left.is_zero()) {
@@ -217,7 +219,7 @@ impl Group {
     }
 
     fn complete_round(&mut self, turn: &mut Turn<'_>) {
-        // Static members that did not come keep their place: that is what they are static for.
+        // Dynamic members that did not rejoin are removed. Static members stay until their session expires.
         let gone = |member: &Member| member.waiting_join.is_none() && member.instance_id.is_none();
         self.members.retain(|_, member| !gone(member));
         if self.members.is_empty() {
@@ -225,7 +227,7 @@ impl Group {
             return;
         }
         if !self.elect_leader() {
-            // Only static members, none of them here: ask again later, but not at once whatever timeout they name.
+            // Only static members remain and none has rejoined. Wait again, with a minimum delay to avoid a busy loop.
             let pause = self.rebalance_timeout().max(NOBODY_CAME_PAUSE);
             self.round = Some(Round { deadline: turn.now() + pause, first: None });
             return;
@@ -250,7 +252,9 @@ impl Group {
         turn.append(vec![record], Then::Nothing);
     }
 
-    /// Keeps a leader that joined, or takes the first that did; `false` if nobody joined.
+    /// Keeps the leader if it has rejoined, and otherwise elects the oldest member that has.
+    ///
+    /// Returns `false` if no member has rejoined.
     fn elect_leader(&mut self) -> bool {
         let joined = |id: &String| self.members.get(id).is_some_and(|member| member.waiting_join.is_some());
         if self.leader.as_ref().is_some_and(joined) {
@@ -261,7 +265,10 @@ impl Group {
         self.leader.is_some()
     }
 
-    /// Each member votes for the first of its protocols that all speak; of equal numbers of votes the leader's order decides.
+    /// Selects the group's protocol by vote.
+    ///
+    /// Each member votes for its most preferred protocol among those that all members support. The leader's preference
+    /// breaks ties.
     pub(super) fn select_protocol(&self) -> Option<String> {
         let is_common = |name: &&String| self.members.values().all(|member| member.speaks(name));
         let of_one = self.members.values().next()?.protocols.iter().map(|known| &known.name);
@@ -287,7 +294,7 @@ impl Group {
     fn answer_joins(&mut self, turn: &mut Turn<'_>) {
         let ids: Vec<String> = self.members.keys().cloned().collect();
         for id in ids {
-            let member = self.members.get_mut(&id).expect("the id was just read");
+            let member = self.members.get_mut(&id).expect("the ID came from the member map");
             member.synced = false;
             member.touch(turn.now());
             if let Some(waiting) = member.waiting_join.take() {
@@ -297,7 +304,7 @@ impl Group {
         }
     }
 
-    /// The answer to a member that is part of the current generation; the leader gets all members.
+    /// Builds the `JoinGroup` response for a member of the current generation. Only the leader gets the member list.
     pub(super) fn joined(&self, member_id: &str, version: i16) -> JoinGroupResponse {
         let protocol = self.protocol.clone().unwrap_or_default();
         let leads = self.leader.as_deref() == Some(member_id);
@@ -313,7 +320,7 @@ impl Group {
         }
     }
 
-    /// Answers everybody who waits for an assignment with an error.
+    /// Fails all pending `SyncGroup` requests with `error`.
     pub(super) fn answer_syncs(&mut self, error: ErrorCode, turn: &mut Turn<'_>) {
         for member in self.members.values_mut() {
             if let Some(ticket) = member.waiting_sync.take() {
@@ -323,7 +330,8 @@ impl Group {
         }
     }
 
-    /// Takes a member out; whoever still waits under its id is told why. What follows from it is for [`Self::after_removal`].
+    /// Removes a member and fails its pending requests with `reason`. The caller must then call
+    /// [`Self::after_removal`].
     pub(super) fn remove_member(&mut self, member_id: &str, reason: ErrorCode, turn: &mut Turn<'_>) {
         let Some(member) = self.members.remove(member_id) else { return };
         release_waiting(member_id, (member.waiting_join, member.waiting_sync), reason, turn);
@@ -335,7 +343,7 @@ impl Group {
         }
     }
 
-    /// Members are gone: the others must share anew, or the round is complete.
+    /// Starts a rebalance after members were removed, or completes the join phase if they were the last ones missing.
     pub(super) fn after_removal(&mut self, turn: &mut Turn<'_>) {
         match self.state {
             State::Stable | State::CompletingRebalance => self.prepare(turn),
@@ -344,7 +352,7 @@ impl Group {
         }
     }
 
-    /// The record that keeps the group, with these assignments instead of the members' present ones.
+    /// Builds the group's metadata record. If `assignments` is given, it replaces the members' current assignments.
     pub(super) fn record(&self, group_id: &str, assignments: Option<&BTreeMap<String, Bytes>>) -> GroupRecord {
         let protocol = self.protocol.clone().unwrap_or_default();
         let members = self.members.iter().map(|(id, member)| MemberState {
@@ -374,12 +382,12 @@ impl Group {
     }
 }
 
-/// A refused sync.
+/// Builds a `SyncGroup` error response.
 pub(super) fn sync_refused(error: ErrorCode) -> GroupAnswer {
     GroupAnswer::Sync(SyncGroupResponse { error_code: error.code(), ..Default::default() })
 }
 
-/// Tells requests that wait under a member id why they wait no longer.
+/// Fails a member's pending `JoinGroup` and `SyncGroup` requests with `reason`.
 pub(super) fn release_waiting(
     member_id: &str,
     (join, sync): (Option<WaitingJoin>, Option<Ticket>),

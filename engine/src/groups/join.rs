@@ -1,8 +1,8 @@
-//! JoinGroup: how a client becomes a member, and how a member enters the next generation.
+//! Handles `JoinGroup`, with which a client becomes a member or enters the next generation.
 //!
-//! Pure. Dynamic members first get an id (from version 4 on) and join with it; static members (KIP-345) are known by
-//! their instance id: one that comes back without a member id takes the place of the one before, in every state.
-//! Invariant: of two processes with one instance id the older one gets FENCED_INSTANCE_ID wherever it waits.
+//! Since version 4, a dynamic member first obtains a member ID and then joins with it. A static member (KIP-345) is
+//! identified by its instance ID. If it joins without a member ID, it replaces the previous member with that instance
+//! ID in any group state, and the previous member's pending requests fail with `FENCED_INSTANCE_ID`.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::member::{Member, WaitingJoin};
 use super::request::{GroupAnswer, Ticket, join_refused};
 use super::turn::{Replacement, Then, Turn};
 
-/// A join on its way into a group.
+/// A `JoinGroup` request with the details of its connection.
 pub(super) struct Joining {
     pub(super) ticket: Ticket,
     pub(super) version: i16,
@@ -30,7 +30,7 @@ impl Joining {
         millis(self.request.session_timeout_ms)
     }
 
-    /// Version 0 has none: the session timeout stands for it.
+    /// Returns the rebalance timeout. Version 0 has no such field and uses the session timeout.
     fn rebalance_timeout(&self) -> Duration {
         match self.request.rebalance_timeout_ms {
             ..0 => self.session_timeout(),
@@ -54,7 +54,7 @@ impl Joining {
     }
 }
 
-/// With bytes of their own. Those of a request keep all of it in memory, which may be far larger, as long as the member lives.
+/// Copies the protocol metadata, so that a member does not keep the whole request buffer in memory.
 fn kept(mut protocols: Vec<JoinGroupRequestProtocol>) -> Vec<JoinGroupRequestProtocol> {
     for protocol in &mut protocols {
         protocol.metadata = Bytes::copy_from_slice(&protocol.metadata);
@@ -67,7 +67,7 @@ fn millis(value: i32) -> Duration {
 }
 
 impl Group {
-    /// A client joins.
+    /// Handles a `JoinGroup` request.
     pub(super) fn join(&mut self, joining: Joining, turn: &mut Turn<'_>) {
         if !self.has_room(&joining, turn) {
             joining.refuse(ErrorCode::GroupMaxSizeReached, turn);
@@ -91,7 +91,7 @@ impl Group {
         known || self.members.len() + self.promised.len() < turn.settings.group_size_max.min(MEMBERS_MAX)
     }
 
-    /// Whether the client's type fits and some protocol of it is spoken by all members.
+    /// Returns whether the protocol type matches the group's and all members support one of the request's protocols.
     fn speaks_with(&self, request: &JoinGroupRequest) -> bool {
         if request.protocol_type.is_empty() || !(1..=PROTOCOLS_MAX).contains(&request.protocols.len()) {
             return false;
@@ -136,9 +136,9 @@ impl Group {
         let unchanged = self.members[&member_id].protocols == joining.request.protocols;
         let leads = self.leader.as_ref() == Some(&member_id);
         match self.state {
-            // The answer to its first join was lost: it gets it again.
+            // The member is retrying after a lost response, so it gets the same response again.
             State::CompletingRebalance if unchanged => self.answer_current(&joining, &member_id, turn),
-            // A leader joins again when it wants to share anew.
+            // A rejoining leader always triggers a rebalance, because it wants to compute a new assignment.
             State::Stable if unchanged && !leads => self.answer_current(&joining, &member_id, turn),
             State::PreparingRebalance | State::CompletingRebalance | State::Stable => {
                 self.update_member(&member_id, joining, turn);
@@ -189,11 +189,11 @@ impl Group {
         self.prepare(turn);
     }
 
-    /// A member says anew what it speaks, and waits for the next generation.
+    /// Updates a rejoining member's metadata and makes it wait for the next generation.
     fn update_member(&mut self, member_id: &str, joining: Joining, turn: &mut Turn<'_>) {
         let waiting = joining.waiting();
         let (session_timeout, rebalance_timeout) = (joining.session_timeout(), joining.rebalance_timeout());
-        let member = self.members.get_mut(member_id).expect("the caller looked it up");
+        let member = self.members.get_mut(member_id).expect("the caller checked that the member exists");
         let (join, sync) = (member.waiting_join.replace(waiting), member.waiting_sync.take());
         member.client_id = joining.client_id;
         member.client_host = joining.client_host;
@@ -201,11 +201,11 @@ impl Group {
         member.rebalance_timeout = rebalance_timeout;
         member.protocols = kept(joining.request.protocols);
         member.deadline = None;
-        // The same client asked before on another connection: that request has nobody left who reads its answer.
+        // The new request supersedes any that the client sent on an earlier connection.
         release_waiting(member_id, (join, sync), ErrorCode::RebalanceInProgress, turn);
     }
 
-    /// A static member comes back under a new member id.
+    /// Replaces a static member that has restarted and now has a new member ID.
     fn replace_static(
         &mut self,
         joining: Joining,
@@ -219,7 +219,7 @@ impl Group {
         self.update_member(&new_id, joining, turn);
         let same_topics = self.members[&new_id].topics(&protocol) == topics_before;
         if self.state == State::Stable && same_topics && self.select_protocol() == self.protocol {
-            let member = self.members.get_mut(&new_id).expect("it was just renamed");
+            let member = self.members.get_mut(&new_id).expect("the member was just renamed");
             member.waiting_join = None;
             member.touch(turn.now());
             let generation = self.generation;
@@ -232,7 +232,7 @@ impl Group {
     }
 
     fn rename_static(&mut self, instance_id: &str, old_id: &str, new_id: &str, turn: &mut Turn<'_>) {
-        let mut member = self.members.remove(old_id).expect("a static member is a member");
+        let mut member = self.members.remove(old_id).expect("every static member is in the member map");
         let (join, sync) = (member.waiting_join.take(), member.waiting_sync.take());
         release_waiting(old_id, (join, sync), ErrorCode::FencedInstanceId, turn);
         self.members.insert(new_id.to_owned(), member);
@@ -242,7 +242,7 @@ impl Group {
         }
     }
 
-    /// The new id of a static member is stored, or could not be.
+    /// Completes a static member's replacement after the write of its new member ID succeeded or failed.
     pub(super) fn replaced(&mut self, then: Replacement, stored: Result<(), ErrorCode>, turn: &mut Turn<'_>) {
         let Replacement { ticket, version, generation, instance_id, old_id, new_id } = then;
         let current = self.static_members.get(&instance_id) == Some(&new_id);
@@ -266,8 +266,10 @@ impl Group {
         turn.answer(ticket, GroupAnswer::Join(answer));
     }
 
-    /// The group goes on as it is. A leader that came back must not share anew: from version 9 on it is told so, before
-    /// that it is told that another one leads.
+    /// Builds the response for a static member that rejoins a stable group without a rebalance.
+    ///
+    /// A rejoining leader must not compute a new assignment. Since version 9 it gets `skip_assignment`, and with older
+    /// versions the response names its old member ID as the leader.
     fn came_back(&self, member_id: &str, old_id: &str, version: i16) -> JoinGroupResponse {
         let mut answer = self.joined(member_id, version);
         if self.leader.as_deref() == Some(member_id) {

@@ -1,35 +1,40 @@
-//! Bounds of group coordination, each with its reason and what happens at it.
+//! Limits and timeouts of the group coordinator.
 
 use std::time::Duration;
 
-/// Groups of one partition of `__consumer_offsets`. At the bound a new group gets COORDINATOR_NOT_AVAILABLE 15.
+/// The maximum number of groups per `__consumer_offsets` partition. Further groups get `COORDINATOR_NOT_AVAILABLE`.
 pub const GROUPS_MAX: usize = 100_000;
 
-/// Members of one group, whatever `group.max.size` says: all of them are in one record. At the bound
-/// GROUP_MAX_SIZE_REACHED 81.
+/// The maximum number of members in a group, regardless of `group.max.size`, because one record stores them all.
+///
+/// Further members get `GROUP_MAX_SIZE_REACHED`.
 pub const MEMBERS_MAX: usize = 10_000;
 
-/// Protocols that a member may speak: those of all members are compared. Above it INCONSISTENT_GROUP_PROTOCOL 23.
+/// The maximum number of protocols per member, which bounds the cost of protocol selection.
+///
+/// A member with more gets `INCONSISTENT_GROUP_PROTOCOL`.
 pub const PROTOCOLS_MAX: usize = 32;
 
-/// Longest name of a group, in bytes: it stands in each record of the group's offsets. Above it INVALID_GROUP_ID 24.
+/// The maximum size of a group ID in bytes, because every offset record repeats it. A longer ID gets
+/// `INVALID_GROUP_ID`.
 pub const GROUP_ID_BYTES_MAX: usize = 1024;
 
-/// Partitions for which one group holds an offset. At the bound INVALID_COMMIT_OFFSET_SIZE 28 for the partition, and for all of a commit that
-/// names more.
+/// The maximum number of committed offsets per group.
+///
+/// Further partitions get `INVALID_COMMIT_OFFSET_SIZE`, as does a whole commit that has more partitions than this.
 pub const OFFSETS_PER_GROUP_MAX: usize = 200_000;
 
-/// Longest metadata of a committed offset, in bytes (`offset.metadata.max.bytes`). Above it OFFSET_METADATA_TOO_LARGE 12.
+/// The default of `offset.metadata.max.bytes`. Larger metadata gets `OFFSET_METADATA_TOO_LARGE`.
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
 
-/// How long a member that never joined before may wait for its first generation: its client is gone by then.
+/// How long a new member may wait for its first generation before its client is assumed to be gone.
 pub const FIRST_JOIN_MAX: Duration = Duration::from_secs(300);
 
-/// Longest `client_id` that becomes part of a member id, in bytes; what is longer is cut.
+/// The maximum number of bytes of a client ID or instance ID that become the prefix of a member ID.
 pub const MEMBER_ID_PREFIX_BYTES_MAX: usize = 255;
 
-/// Between two looks for offsets past their retention (Kafka's default of `offsets.retention.check.interval.ms`).
+/// The interval between checks for expired offsets, which is Kafka's default for `offsets.retention.check.interval.ms`.
 pub const RETENTION_LOOK: Duration = Duration::from_secs(600);
 
-/// Shortest wait between two rounds to which nobody came.
+/// The minimum duration of a join phase that follows one in which no member rejoined.
 pub const NOBODY_CAME_PAUSE: Duration = Duration::from_secs(1);

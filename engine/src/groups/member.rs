@@ -1,6 +1,6 @@
-//! One member of a classic group.
+//! A member of a classic consumer group.
 //!
-//! Pure. Invariant: a member waits for a join or for a sync, never for both.
+//! A member never has both a `JoinGroup` and a `SyncGroup` request pending.
 
 use std::time::Duration;
 
@@ -10,18 +10,18 @@ use sakia_protocol::messages::join_group::{JoinGroupRequestProtocol, JoinGroupRe
 use super::request::Ticket;
 use super::subscription;
 
-/// A join that is not answered yet.
+/// A pending `JoinGroup` request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct WaitingJoin {
     pub(super) ticket: Ticket,
-    /// Version of the request: it decides what an answer may leave out.
+    /// The request version, which determines the fields of the response.
     pub(super) version: i16,
 }
 
-/// A member.
+/// The coordinator's state for one group member.
 #[derive(Clone, Debug)]
 pub(super) struct Member {
-    /// Place in the order in which members came: the next leader is the one that came first.
+    /// The member's position in join order. The oldest member is preferred as the next leader.
     pub(super) order: u64,
     pub(super) instance_id: Option<String>,
     pub(super) client_id: String,
@@ -30,21 +30,21 @@ pub(super) struct Member {
     pub(super) session_timeout: Duration,
     pub(super) protocols: Vec<JoinGroupRequestProtocol>,
     pub(super) assignment: Bytes,
-    /// When it is removed if nothing is heard of it. `None` while it waits for others.
+    /// The time at which the session expires, or `None` while the member is waiting for other members.
     pub(super) deadline: Option<Duration>,
     pub(super) waiting_join: Option<WaitingJoin>,
     pub(super) waiting_sync: Option<Ticket>,
-    /// Whether it sent its sync in this generation.
+    /// Whether the member has sent `SyncGroup` in this generation.
     pub(super) synced: bool,
 }
 
 impl Member {
-    /// Heard of: its session begins anew.
+    /// Renews the member's session.
     pub(super) fn touch(&mut self, now: Duration) {
         self.deadline = Some(now + self.session_timeout);
     }
 
-    /// What it says of itself under a protocol; empty if it does not speak it.
+    /// Returns the member's metadata for a protocol, or empty bytes if it does not support that protocol.
     pub(super) fn metadata(&self, protocol: &str) -> Bytes {
         let found = self.protocols.iter().find(|known| known.name == protocol);
         found.map(|known| known.metadata.clone()).unwrap_or_default()
@@ -54,12 +54,12 @@ impl Member {
         self.protocols.iter().any(|known| known.name == protocol)
     }
 
-    /// Topics it subscribes to under a protocol, where that can be read.
+    /// Returns the member's subscribed topics for a protocol, or `None` if the metadata is not a consumer subscription.
     pub(super) fn topics(&self, protocol: &str) -> Option<Vec<String>> {
         subscription::topics(&self.metadata(protocol))
     }
 
-    /// As the leader of the group gets to see it.
+    /// Builds the member's entry in the leader's `JoinGroup` response.
     pub(super) fn for_leader(&self, member_id: &str, protocol: &str) -> JoinGroupResponseMember {
         JoinGroupResponseMember {
             member_id: member_id.to_owned(),

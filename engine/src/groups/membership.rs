@@ -1,6 +1,4 @@
-//! Staying a member and ceasing to be one: Heartbeat, LeaveGroup, and time.
-//!
-//! Pure.
+//! Handles `Heartbeat`, `LeaveGroup` and the expiry of sessions and rebalance timeouts.
 
 use std::time::Duration;
 
@@ -12,7 +10,7 @@ use super::group::{Group, State};
 use super::turn::Turn;
 
 impl Group {
-    /// A member says that it lives.
+    /// Handles a `Heartbeat` request.
     pub(super) fn heartbeat(&mut self, request: &HeartbeatRequest, turn: &Turn<'_>) -> ErrorCode {
         if let Err(error) = self.check_member(&request.member_id, request.group_instance_id.as_deref()) {
             return error;
@@ -28,7 +26,7 @@ impl Group {
         }
     }
 
-    /// Whatever a member asks for is a sign of life, unless it waits for the others anyway.
+    /// Renews a member's session after any request, unless the member has a pending `JoinGroup` or `SyncGroup`.
     pub(super) fn touch(&mut self, member_id: &str, now: Duration) {
         if let Some(member) = self.members.get_mut(member_id)
             && member.waiting_join.is_none()
@@ -38,7 +36,7 @@ impl Group {
         }
     }
 
-    /// A member leaves: by its id, or (static ones) by instance id alone.
+    /// Removes a member that is identified by its member ID or, if it is static, by its instance ID alone.
     pub(super) fn leave(&mut self, who: &MemberIdentity, turn: &mut Turn<'_>) -> ErrorCode {
         let instance_id = who.group_instance_id.as_deref();
         let member_id = match instance_id {
@@ -60,7 +58,7 @@ impl Group {
         ErrorCode::None
     }
 
-    /// Time passed: whoever was not heard of for too long is no member any more, rounds that waited long enough end.
+    /// Removes expired members and pending members, and handles the join and sync timeouts.
     pub(super) fn on_time(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now();
         let promised = self.promised.len();
@@ -84,7 +82,7 @@ impl Group {
         }
     }
 
-    /// Members that never fetched their assignment hold partitions that nobody reads.
+    /// Removes the members that never sent `SyncGroup`, because their partitions are not being consumed.
     fn drop_unsynced(&mut self, turn: &mut Turn<'_>) {
         self.sync_deadline = None;
         let gone: Vec<String> = self.members.iter().filter(|(_, m)| !m.synced).map(|(id, _)| id.clone()).collect();

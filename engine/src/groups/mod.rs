@@ -1,11 +1,11 @@
-//! The coordinator of classic consumer groups: who is a member, who reads what, how far each group has read.
+//! The coordinator for classic consumer groups, which manages membership, assignments and committed offsets.
 //!
-//! Path: JoinGroup, SyncGroup, Heartbeat, LeaveGroup, OffsetCommit and their kin → the owner shard of the group's partition
-//! of `__consumer_offsets` ([`partition`]) → [`Coordinators`] → [`Coordinator`] → one [`group`] → [`Effects`]: answers, and
-//! records that must be committed before what waits for them is answered.
-//! Reading order: `request`, `group`, `join`, `sync`, `membership`, `offsets`, `coordinator`, `coordinators`, `records`.
+//! A group request goes to the shard that leads the group's partition of `__consumer_offsets` ([`partition`]). There,
+//! [`Coordinators`] routes it to that partition's [`Coordinator`], which applies it to one [`group`]. Each call returns
+//! [`Effects`]: responses to send, and [`records`] to append. A response that depends on records is produced only after
+//! they are committed.
 //!
-//! Everything here is pure: time and fresh ids come in with each call, records and answers go out as effects.
+//! This code performs no I/O. The caller supplies the time and random IDs with each call.
 
 mod admin;
 pub mod coordinator;

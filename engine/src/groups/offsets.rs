@@ -1,6 +1,6 @@
-//! How far a group has read: committed offsets, who may commit them, when they are forgotten.
+//! Commits, fetches and expires the offsets of a group.
 //!
-//! Pure. An offset becomes visible when its record is committed; until then a fetch shows the one before.
+//! An offset becomes visible only when its record is committed. Until then, fetches return the previous offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,29 +22,29 @@ use super::records::GroupRecord;
 use super::request::{GroupAnswer, Ticket, commit_refused};
 use super::turn::{Then, Turn};
 
-/// One committed offset.
+/// A committed offset with its metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Committed {
-    /// The next offset to read.
+    /// The offset of the next record to consume.
     pub offset: Offset,
-    /// Epoch of the record before it, where the client said so.
+    /// The leader epoch of the last consumed record, if the client provided it.
     pub leader_epoch: Option<LeaderEpoch>,
-    /// Whatever the client put beside it.
+    /// The client's opaque metadata.
     pub metadata: String,
-    /// When it was committed.
+    /// The commit time in milliseconds since the Unix epoch.
     pub committed_ms: i64,
-    /// When it is forgotten, where the client said so (requests up to version 4).
+    /// The expiry time, if the client set a retention time (`OffsetCommit` up to version 4).
     pub expires_ms: Option<i64>,
 }
 
-/// Committed offsets of one group, by topic and partition.
+/// The committed offsets of one group, by topic and partition.
 #[derive(Clone, Debug, Default)]
 pub struct Offsets {
     topics: BTreeMap<String, BTreeMap<i32, Committed>>,
     count: usize,
 }
 
-/// A commit whose records are on their way into the log.
+/// An offset commit whose records are being written to the log.
 #[derive(Clone, Debug)]
 pub(super) struct Committing {
     pub(super) ticket: Ticket,
@@ -53,32 +53,32 @@ pub(super) struct Committing {
 }
 
 impl Offsets {
-    /// Whether nothing is committed.
+    /// Returns whether there are no committed offsets.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Number of partitions with an offset.
+    /// Returns the number of partitions with a committed offset.
     #[must_use]
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// The offset of one partition.
+    /// Returns the committed offset of a partition.
     #[must_use]
     pub fn of(&self, topic: &str, partition: i32) -> Option<&Committed> {
         self.topics.get(topic)?.get(&partition)
     }
 
-    /// Takes over a committed record.
+    /// Applies a committed offset record.
     pub fn insert(&mut self, topic: String, partition: i32, committed: Committed) {
         if self.topics.entry(topic).or_default().insert(partition, committed).is_none() {
             self.count += 1;
         }
     }
 
-    /// Takes over a committed tombstone.
+    /// Applies a tombstone.
     pub fn remove(&mut self, topic: &str, partition: i32) {
         let Some(partitions) = self.topics.get_mut(topic) else { return };
         if partitions.remove(&partition).is_some() {
@@ -89,7 +89,7 @@ impl Offsets {
         }
     }
 
-    /// Every partition with its offset.
+    /// Returns the topic, partition and value of every committed offset.
     pub fn iter(&self) -> impl Iterator<Item = (&str, i32, &Committed)> {
         self.topics.iter().flat_map(|(topic, partitions)| {
             partitions.iter().map(|(partition, committed)| (topic.as_str(), *partition, committed))
@@ -102,7 +102,8 @@ impl Offsets {
 }
 
 impl Group {
-    /// Whether a commit comes from somebody who may: a current member, or anybody while the group has no members.
+    /// Checks that the sender may commit: either it is a current member, or the group is empty and it sent no
+    /// generation.
     fn check_commit(&self, request: &OffsetCommitRequest) -> Result<(), ErrorCode> {
         let generation = request.generation_id_or_member_epoch;
         let names_itself = !request.member_id.is_empty() || request.group_instance_id.is_some();
@@ -116,14 +117,14 @@ impl Group {
         if generation != self.generation {
             return Err(ErrorCode::IllegalGeneration);
         }
-        // The generation has no assignment yet, so what the member read belongs to the one before.
+        // This generation has no assignment yet, so the offsets must belong to the previous one.
         if self.state == State::CompletingRebalance {
             return Err(ErrorCode::RebalanceInProgress);
         }
         Ok(())
     }
 
-    /// Offsets are committed: those that may be go into one append.
+    /// Handles an `OffsetCommit` request by writing all valid offsets in one append.
     pub(super) fn commit(&mut self, ticket: Ticket, request: OffsetCommitRequest, turn: &mut Turn<'_>) {
         let count: usize = request.topics.iter().map(|topic| topic.partitions.len()).sum();
         let refusal = (count > OFFSETS_PER_GROUP_MAX).then_some(ErrorCode::InvalidCommitOffsetSize);
@@ -185,7 +186,7 @@ impl Group {
         })
     }
 
-    /// The records of a commit stand, or could not be written.
+    /// Completes an offset commit after the write of its records succeeded or failed.
     pub(super) fn committed(&mut self, then: Committing, stored: Result<(), ErrorCode>, turn: &mut Turn<'_>) {
         let answer = match stored {
             Ok(()) => {
@@ -199,15 +200,17 @@ impl Group {
         turn.answer(then.ticket, GroupAnswer::Commit(answer));
     }
 
-    /// Topics that its members subscribe to, where that can be known: `None` if a member's subscription is not readable.
+    /// Returns the topics that the members subscribe to, or `None` if any subscription cannot be decoded.
     pub(super) fn subscribed(&self) -> Option<BTreeSet<String>> {
         let protocol = self.protocol.as_ref()?;
         let topics: Option<Vec<Vec<String>>> = self.members.values().map(|member| member.topics(protocol)).collect();
         Some(topics?.into_iter().flatten().collect())
     }
 
-    /// Offsets that are to be forgotten: past the time their client named, else committed, or their group left empty,
-    /// longer ago than the retention. What members subscribe to is kept.
+    /// Returns the offsets that have expired.
+    ///
+    /// An offset expires at the time that its client set, or else when the retention period has passed since it was
+    /// committed and since the group became empty. Offsets of subscribed topics never expire.
     pub(super) fn expired_offsets(&self, wall_ms: i64, retention: Duration) -> Vec<(String, i32)> {
         let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
         let is_simple = self.protocol_type.is_none();
@@ -229,7 +232,7 @@ impl Group {
 }
 
 impl Committing {
-    /// The answer after a failed write: partitions that were refused before keep their reason.
+    /// Builds the response for a failed write. Partitions that already had an error keep it.
     pub(super) fn answer_failed(&self, error: ErrorCode) -> OffsetCommitResponse {
         let mut answer = self.answer.clone();
         for row in answer.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
@@ -241,8 +244,9 @@ impl Committing {
     }
 }
 
-/// What a fetch of offsets shows: every partition that is named, or all that have an offset. `None`: no such group, which
-/// is no error.
+/// Returns the offsets of the requested partitions, or all committed offsets if the request lists no topics.
+///
+/// `offsets` is `None` if the group does not exist, which is not an error.
 pub(super) fn fetch(offsets: Option<&Offsets>, request: &OffsetFetchRequestGroup) -> OffsetFetchResponseGroup {
     let topics = match &request.topics {
         Some(topics) => {
@@ -254,7 +258,7 @@ pub(super) fn fetch(offsets: Option<&Offsets>, request: &OffsetFetchRequestGroup
     OffsetFetchResponseGroup { group_id: request.group_id.clone(), topics, ..Default::default() }
 }
 
-/// Each partition once: the metadata of a commit is much longer than the number that asks for it.
+/// Returns each requested partition once, so that duplicates in a small request cannot produce a huge response.
 fn fetch_named<'a>(
     offsets: Option<&Offsets>,
     topic: &'a OffsetFetchRequestTopics,

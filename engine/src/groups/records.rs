@@ -1,6 +1,6 @@
-//! The records of `__consumer_offsets`, in Kafka's own formats, so that Kafka's tools read them.
+//! The records of `__consumer_offsets`. They use Kafka's formats, so that Kafka's tools can read them.
 //!
-//! Pure. Big-endian; key and value begin with their version:
+//! Integers are big-endian, and both key and value start with their version:
 //! ```text
 //! key 0, 1   version i16 · group string · topic string · partition i32
 //!   value 0    offset i64 · metadata string · commit time i64
@@ -13,8 +13,9 @@
 //!              client id string · client host string · [1+] rebalance timeout i32 · session timeout i32 ·
 //!              subscription bytes · assignment bytes }
 //! ```
-//! Version 4 of both values has the same fields in compact form. Written are 3, and 1 for an offset whose client named its
-//! expiry. Keys of other versions belong to newer kinds of groups and are skipped. A null value is a tombstone.
+//! Version 4 of both values has the same fields in compact form. Sakia writes version 3, or version 1 for an offset
+//! with a client-specified expiry. Other key versions belong to newer group types and are skipped. A null value is a
+//! tombstone.
 
 use std::time::Duration;
 
@@ -30,72 +31,72 @@ const VALUE_VERSION: i16 = 3;
 const EXPIRING_OFFSET_VERSION: i16 = 1;
 const COMPACT_VERSION: i16 = 4;
 
-/// One record.
+/// A record of `__consumer_offsets`.
 #[derive(Clone, PartialEq, Debug)]
 pub enum GroupRecord {
-    /// An offset, or its end.
+    /// A committed offset, or its tombstone if `committed` is `None`.
     Offset { group_id: String, topic: String, partition: i32, committed: Option<Committed> },
-    /// A group as it stands in a generation, or its end.
+    /// The metadata of a group, or its tombstone if `state` is `None`.
     Group { group_id: String, state: Option<GroupState> },
 }
 
-/// A group as its record keeps it.
+/// The persistent metadata of a group.
 #[derive(Clone, PartialEq, Debug)]
 pub struct GroupState {
-    /// `consumer`, `connect`, ...; empty for a group that only commits.
+    /// The protocol type, such as `consumer` or `connect`. It is empty for a group that only commits offsets.
     pub protocol_type: String,
-    /// Its generation.
+    /// The generation ID.
     pub generation: i32,
-    /// The protocol that was chosen.
+    /// The selected protocol.
     pub protocol: Option<String>,
-    /// Member id of the leader.
+    /// The member ID of the leader.
     pub leader: Option<String>,
-    /// When the group entered its state.
+    /// The time of the last state change, in milliseconds since the Unix epoch.
     pub state_since_ms: Option<i64>,
-    /// Its members.
+    /// The members of the generation.
     pub members: Vec<MemberState>,
 }
 
-/// A member as the group's record keeps it.
+/// The persistent metadata of a group member.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MemberState {
-    /// Its id.
+    /// The member ID that the coordinator issued.
     pub member_id: String,
-    /// Its instance id, if it is static.
+    /// The `group.instance.id` of a static member.
     pub instance_id: Option<String>,
-    /// Client id of its connection.
+    /// The client ID of the member's connection.
     pub client_id: String,
-    /// Address of its connection.
+    /// The address from which the member connected.
     pub client_host: String,
-    /// How long it may take to join again.
+    /// The time that the member has to rejoin during a rebalance.
     pub rebalance_timeout: Duration,
-    /// How long it may be silent.
+    /// The time without a heartbeat after which the member is removed.
     pub session_timeout: Duration,
-    /// Its metadata under the chosen protocol.
+    /// The member's metadata for the selected protocol.
     pub subscription: Bytes,
-    /// Its part of the assignment.
+    /// The member's assignment.
     pub assignment: Bytes,
 }
 
-/// Why a record cannot be read.
+/// The reason why a record cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecordError {
-    /// A newer broker wrote it.
-    #[error("version {version} of a value is not known")]
+    /// The value has an unknown version, probably because a newer broker wrote it.
+    #[error("unsupported value version {version} in __consumer_offsets record")]
     Version { version: i16 },
-    /// Not what its version says.
-    #[error("a record of the offsets topic is damaged: {0}")]
+    /// The bytes do not match the schema of their version.
+    #[error("corrupt __consumer_offsets record: {0}")]
     Damaged(#[from] WireError),
-    /// A number has no meaning.
-    #[error("{field} of a record of the offsets topic is {value}")]
+    /// A field is out of range.
+    #[error("invalid {field} {value} in __consumer_offsets record")]
     Invalid { field: &'static str, value: i64 },
 }
 
 impl GroupRecord {
-    /// The record's key.
+    /// Encodes the record's key.
     ///
     /// # Errors
-    /// A name is longer than the format allows.
+    /// A [`WireError`] if the group ID or topic name is too long for the format.
     pub fn key(&self) -> Result<Bytes, WireError> {
         let mut w = Writer::new();
         match self {
@@ -113,10 +114,10 @@ impl GroupRecord {
         Ok(w.into_bytes())
     }
 
-    /// The record's value; `None` for a tombstone.
+    /// Encodes the record's value, which is `None` for a tombstone.
     ///
     /// # Errors
-    /// A text is longer than the format allows.
+    /// A [`WireError`] if a field is too long for the format.
     pub fn value(&self) -> Result<Option<Bytes>, WireError> {
         let mut w = Writer::new();
         match self {
@@ -127,10 +128,10 @@ impl GroupRecord {
         Ok(Some(w.into_bytes()))
     }
 
-    /// Reads a record of the topic; `None` for a kind that classic groups do not have.
+    /// Decodes a record. Returns `None` for record types that classic groups do not use.
     ///
     /// # Errors
-    /// The record is damaged, or newer than this broker.
+    /// A [`RecordError`] if the record is corrupt or has an unsupported version.
     pub fn decode(key: &Bytes, value: Option<&Bytes>) -> Result<Option<Self>, RecordError> {
         let mut r = Reader::new(key);
         let record = match r.i16()? {

@@ -1,8 +1,8 @@
-//! What a coordinator is asked and what comes of it.
+//! The inputs and outputs of a group coordinator.
 //!
-//! Pure. A request comes with a ticket of the caller's; its answer, now or later, carries that ticket. Records of an
-//! [`Append`] must be committed (acks=all in `__consumer_offsets`), then [`super::Coordinator::append_finished`] says so.
-//! Invariant: each ticket is answered exactly once.
+//! The caller identifies each request with a [`Ticket`], and each ticket gets exactly one response, either immediately
+//! or from a later call. The caller writes the records of an [`Append`] to `__consumer_offsets` with `acks=all` and
+//! reports the result to [`super::Coordinator::append_finished`].
 
 use std::time::Duration;
 
@@ -23,75 +23,75 @@ use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use super::group::State;
 use super::records::GroupRecord;
 
-/// Names one request of the caller.
+/// A caller-chosen ID that matches a response to its request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Ticket(pub u64);
 
-/// A request about one group (or, for `List`, all groups of a coordinator).
+/// A request for one group or, in the case of `List`, for all groups of a coordinator.
 #[derive(Clone, Debug)]
 pub struct GroupRequest {
-    /// Client id of the connection; empty if it has none.
+    /// The client ID of the connection, or an empty string.
     pub client_id: String,
-    /// Address of the client, as Kafka shows it: `/10.0.0.1`.
+    /// The client's address in Kafka's format, such as `/10.0.0.1`.
     pub client_host: String,
-    /// A random id, new for each request: becomes part of a member id.
+    /// A random UUID, unique to this request, that becomes part of any new member ID.
     pub fresh: Uuid,
-    /// What is asked.
+    /// The API-specific part of the request.
     pub body: GroupBody,
 }
 
-/// The requests.
+/// The requests that a coordinator handles.
 #[derive(Clone, Debug)]
 pub enum GroupBody {
-    /// Enter the group, or its next generation.
+    /// Joins the group or its next generation.
     Join { version: i16, request: JoinGroupRequest },
-    /// Hand in or fetch the assignment.
+    /// Fetches the member's assignment. The leader's request also provides all assignments.
     Sync(SyncGroupRequest),
-    /// Still here.
+    /// Renews a member's session.
     Heartbeat(HeartbeatRequest),
-    /// Leave. From version 3 on the request lists members.
+    /// Removes a member from the group or, since version 3, a list of members.
     Leave { version: i16, request: LeaveGroupRequest },
-    /// Commit offsets. Topics go by name; who asked by id gets the id back.
+    /// Commits offsets. Topics must be resolved to names, and topic IDs are echoed in the response.
     Commit(OffsetCommitRequest),
-    /// Fetch committed offsets of one group.
+    /// Fetches the committed offsets of one group.
     FetchOffsets(OffsetFetchRequestGroup),
-    /// Describe one group.
+    /// Describes one group.
     Describe { version: i16, group_id: String },
-    /// List the groups of this coordinator in these states.
+    /// Lists this coordinator's groups that are in one of the given states.
     List { states: Vec<State> },
-    /// Delete one group.
+    /// Deletes one group.
     Delete { group_id: String },
-    /// Delete committed offsets of one group.
+    /// Deletes committed offsets of one group.
     DeleteOffsets(OffsetDeleteRequest),
 }
 
-/// The answers, one kind per request.
+/// The response to a [`GroupRequest`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum GroupAnswer {
-    /// To `Join`.
+    /// The response to `JoinGroup`.
     Join(JoinGroupResponse),
-    /// To `Sync`.
+    /// The response to `SyncGroup`.
     Sync(SyncGroupResponse),
-    /// To `Heartbeat`.
+    /// The response to `Heartbeat`.
     Heartbeat(HeartbeatResponse),
-    /// To `Leave`.
+    /// The response to `LeaveGroup`.
     Leave(LeaveGroupResponse),
-    /// To `Commit`.
+    /// The response to `OffsetCommit`.
     Commit(OffsetCommitResponse),
-    /// To `FetchOffsets`.
+    /// One group's part of an `OffsetFetch` response.
     FetchOffsets(OffsetFetchResponseGroup),
-    /// To `Describe`.
+    /// One group's part of a `DescribeGroups` response.
     Describe(DescribedGroup),
-    /// To `List`.
+    /// One coordinator's part of a `ListGroups` response.
     List { error: ErrorCode, groups: Vec<ListedGroup> },
-    /// To `Delete`.
+    /// One group's result in a `DeleteGroups` response.
     Delete(ErrorCode),
-    /// To `DeleteOffsets`.
+    /// The response to `OffsetDelete`.
     DeleteOffsets(OffsetDeleteResponse),
 }
 
 impl GroupBody {
-    /// The group it is about; `None` for `List`.
+    /// Returns the request's group ID, or `None` for `List`.
     #[must_use]
     pub fn group_id(&self) -> Option<&str> {
         Some(match self {
@@ -107,7 +107,7 @@ impl GroupBody {
         })
     }
 
-    /// The answer that says only `error`, in the place where this kind of answer has it.
+    /// Builds the response that fails this request with `error`.
     #[must_use]
     pub fn refused(&self, error: ErrorCode) -> GroupAnswer {
         let error_code = error.code();
@@ -136,7 +136,7 @@ impl GroupBody {
     }
 }
 
-/// A refused join. Before version 7 the name of the protocol is not nullable.
+/// Builds a `JoinGroup` error response. The protocol name is not nullable before version 7.
 pub(super) fn join_refused(version: i16, member_id: String, error: ErrorCode) -> JoinGroupResponse {
     JoinGroupResponse {
         error_code: error.code(),
@@ -155,7 +155,7 @@ fn leave_refused(version: i16, request: &LeaveGroupRequest, error: ErrorCode) ->
     LeaveGroupResponse { error_code: error.code(), members: members.collect(), ..Default::default() }
 }
 
-/// Every partition of a commit with the same error.
+/// Builds an `OffsetCommit` response that fails every partition with `error`.
 pub(super) fn commit_refused(request: &OffsetCommitRequest, error: ErrorCode) -> OffsetCommitResponse {
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| OffsetCommitResponsePartition {
@@ -171,29 +171,29 @@ pub(super) fn commit_refused(request: &OffsetCommitRequest, error: ErrorCode) ->
     OffsetCommitResponse { topics: topics.collect(), ..Default::default() }
 }
 
-/// Time as a coordinator sees it.
+/// The current time, which the caller supplies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Clock {
-    /// Since the broker's start: deadlines.
+    /// The monotonic time since the broker started, which is used for deadlines.
     pub now: Duration,
-    /// Since 1970: what is written into records.
+    /// The milliseconds since the Unix epoch, which are used in records and for offset retention.
     pub wall_ms: i64,
 }
 
-/// Settings of all coordinators of a broker.
+/// The configuration that all of a broker's coordinators share.
 #[derive(Clone, Debug)]
 pub struct GroupSettings {
-    /// `group.initial.rebalance.delay.ms`.
+    /// How long the first rebalance of an empty group waits for more members (`group.initial.rebalance.delay.ms`).
     pub initial_rebalance_delay: Duration,
-    /// `group.min.session.timeout.ms`.
+    /// The shortest allowed session timeout (`group.min.session.timeout.ms`).
     pub session_timeout_min: Duration,
-    /// `group.max.session.timeout.ms`.
+    /// The longest allowed session timeout (`group.max.session.timeout.ms`).
     pub session_timeout_max: Duration,
-    /// `group.max.size`.
+    /// The maximum number of members in a group (`group.max.size`).
     pub group_size_max: usize,
-    /// `offset.metadata.max.bytes`.
+    /// The maximum size of an offset's metadata (`offset.metadata.max.bytes`).
     pub offset_metadata_bytes_max: usize,
-    /// `offsets.retention.minutes`.
+    /// How long unused offsets are retained (`offsets.retention.minutes`).
     pub offsets_retention: Duration,
 }
 
@@ -210,36 +210,36 @@ impl Default for GroupSettings {
     }
 }
 
-/// Names one append among those of its coordinator; they grow in the order in which they must stand in the log.
+/// The sequence number of an append within its coordinator. Appends must be written to the log in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct AppendNumber(pub u64);
 
-/// Records that go into the coordinator's partition, as one batch, in this order of numbers.
+/// Records to write to the coordinator's partition as one batch.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Append {
-    /// Names it when it is finished.
+    /// The number with which the caller reports the result.
     pub number: AppendNumber,
-    /// At least one.
+    /// The records, of which there is at least one.
     pub records: Vec<GroupRecord>,
 }
 
-/// What a call brought about.
+/// The actions that the caller must perform after a call.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Effects {
-    /// Answers to go out.
+    /// The responses to send.
     pub answers: Vec<(Ticket, GroupAnswer)>,
-    /// Records to be committed.
+    /// The records to write.
     pub appends: Vec<Append>,
 }
 
 impl Effects {
-    /// One answer and nothing else.
+    /// Returns effects that consist of a single response.
     #[must_use]
     pub fn answer(ticket: Ticket, answer: GroupAnswer) -> Self {
         Self { answers: vec![(ticket, answer)], appends: Vec::new() }
     }
 
-    /// Whether there is nothing to do.
+    /// Returns whether there are no responses and no appends.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.answers.is_empty() && self.appends.is_empty()

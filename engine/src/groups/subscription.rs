@@ -1,12 +1,12 @@
-//! The little a broker reads of a consumer's own format: which topics a member subscribes to.
+//! Extracts the subscribed topics from a member's protocol metadata.
 //!
-//! Pure. Kafka's ConsumerProtocolSubscription begins in every version with `version i16 · topics: count i32, strings`.
-//! What cannot be read is nobody's mistake: other protocol types put other bytes there.
+//! Every version of Kafka's `ConsumerProtocolSubscription` starts with `version i16 · topics: count i32, strings`.
+//! Metadata that cannot be decoded is not an error, because other protocol types use other formats.
 
 use bytes::Bytes;
 use sakia_protocol::codec::{Reader, WireError};
 
-/// Topics of a subscription, ascending; `None` if the bytes are something else.
+/// Returns the sorted topics of a subscription, or `None` if the bytes are not a consumer subscription.
 pub(super) fn topics(metadata: &Bytes) -> Option<Vec<String>> {
     let mut topics = read(metadata).ok()?;
     topics.sort_unstable();

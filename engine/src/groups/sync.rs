@@ -1,6 +1,6 @@
-//! SyncGroup: the leader hands in the assignment, everybody fetches its own.
+//! Handles `SyncGroup`, with which the leader provides the assignment and each member fetches its part.
 //!
-//! Pure. The assignment is stored before anybody gets it: after a restart of the coordinator the group goes on with it.
+//! The assignment is committed to the log before any member receives it, so it survives a coordinator restart.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,13 @@ use super::request::{GroupAnswer, Ticket};
 use super::turn::{Then, Turn};
 
 impl Group {
-    /// A member asks for its assignment; the leader brings all of them.
+    /// Handles a `SyncGroup` request.
     pub(super) fn sync(&mut self, ticket: Ticket, request: SyncGroupRequest, turn: &mut Turn<'_>) {
         if let Err(error) = self.check_sync(&request) {
             turn.answer(ticket, sync_refused(error));
             return;
         }
-        let member = self.members.get_mut(&request.member_id).expect("it was just checked");
+        let member = self.members.get_mut(&request.member_id).expect("check_sync verified that the member exists");
         member.synced = true;
         if self.state == State::Stable {
             member.touch(turn.now());
@@ -55,7 +55,7 @@ impl Group {
 
     fn store_assignment(&mut self, request: SyncGroupRequest, turn: &mut Turn<'_>) {
         let of_members = request.assignments.into_iter().filter(|row| self.members.contains_key(&row.member_id));
-        // With bytes of their own, as the request may be far larger.
+        // Copy the assignments, so that they do not keep the whole request buffer in memory.
         let own = of_members.map(|row| (row.member_id, Bytes::copy_from_slice(&row.assignment)));
         let assignments: BTreeMap<String, Bytes> = own.collect();
         let record = self.record(&turn.group_id, Some(&assignments));
@@ -64,7 +64,7 @@ impl Group {
         self.is_storing = true;
     }
 
-    /// The assignment of a generation is stored, or could not be.
+    /// Completes a generation's assignment after its write succeeded or failed.
     pub(super) fn assigned(
         &mut self,
         generation: i32,

@@ -1,4 +1,4 @@
-//! Claims about group coordination: each transition, each row of who may commit, and a storm of everything at once.
+//! Tests for the group coordinator, and the harness that they share.
 
 mod admin;
 mod commits;
@@ -29,7 +29,7 @@ fn ms(value: u64) -> Duration {
     Duration::from_millis(value)
 }
 
-/// A consumer's subscription to these topics, version 1, nothing owned.
+/// Encodes a version 1 consumer subscription with no owned partitions.
 fn subscription(topics: &[&str]) -> Bytes {
     let mut bytes = vec![0, 1];
     bytes.extend(i32::try_from(topics.len()).expect("few").to_be_bytes());
@@ -47,7 +47,7 @@ fn protocols(names: &[&str]) -> Vec<JoinGroupRequestProtocol> {
     names.iter().map(protocol).collect()
 }
 
-/// A coordinator with a log behind it that commits at once, or when told to.
+/// A coordinator with an in-memory log. Appends commit immediately unless the test pauses them.
 struct Rig {
     coordinator: Coordinator,
     now: u64,
@@ -90,13 +90,13 @@ impl Rig {
         self.take(effects);
     }
 
-    /// From now on appends are not finished before [`Self::let_go`].
+    /// Keeps all further appends in flight until [`Self::resume_appends`].
     fn hold(&mut self) {
         self.held = Some(Vec::new());
     }
 
     fn let_go(&mut self, stored: Result<(), ErrorCode>) {
-        for append in self.held.take().expect("appends are held") {
+        for append in self.held.take().expect("appends are paused") {
             self.finish(append, stored);
         }
     }
@@ -118,7 +118,7 @@ impl Rig {
         Some(self.answers.remove(place).1)
     }
 
-    /// Time goes on to this moment, deadline by deadline.
+    /// Advances the clock to `now`, firing each timer at its deadline.
     fn until(&mut self, now: u64) {
         while let Some(next) = self.coordinator.next_deadline().filter(|next| *next <= ms(now)) {
             self.now = self.now.max(u64::try_from(next.as_millis()).expect("small"));
@@ -129,7 +129,7 @@ impl Rig {
     }
 
     fn group(&self) -> &Group {
-        self.coordinator.group(GROUP).expect("the group is there")
+        self.coordinator.group(GROUP).expect("the group exists")
     }
 
     fn state(&self) -> (State, i32) {
@@ -140,7 +140,7 @@ impl Rig {
         self.ask(GroupBody::Join { version, request })
     }
 
-    /// A dynamic member without an id asks to join; its id comes from the answer if there is one at once.
+    /// Joins as a new dynamic member with version 3, which needs no separate request for a member ID.
     fn join_new(&mut self) -> Ticket {
         self.join_with(3, asking("", None))
     }
@@ -156,7 +156,7 @@ impl Rig {
     fn joined(&mut self, ticket: Ticket) -> JoinGroupResponse {
         match self.answer(ticket) {
             Some(GroupAnswer::Join(answer)) => answer,
-            other => panic!("no answer to a join: {other:?}"),
+            other => panic!("expected a JoinGroup response, got {other:?}"),
         }
     }
 
@@ -181,7 +181,7 @@ impl Rig {
     fn synced(&mut self, ticket: Ticket) -> SyncGroupResponse {
         match self.answer(ticket) {
             Some(GroupAnswer::Sync(answer)) => answer,
-            other => panic!("no answer to a sync: {other:?}"),
+            other => panic!("expected a SyncGroup response, got {other:?}"),
         }
     }
 
@@ -194,7 +194,7 @@ impl Rig {
         }));
         match self.answer(ticket) {
             Some(GroupAnswer::Heartbeat(answer)) => ErrorCode::from_wire(answer.error_code),
-            other => panic!("no answer to a heartbeat: {other:?}"),
+            other => panic!("expected a Heartbeat response, got {other:?}"),
         }
     }
 
@@ -208,11 +208,11 @@ impl Rig {
         let ticket = self.ask(GroupBody::Leave { version: 4, request });
         match self.answer(ticket) {
             Some(GroupAnswer::Leave(answer)) => ErrorCode::from_wire(answer.members[0].error_code),
-            other => panic!("no answer to a leave: {other:?}"),
+            other => panic!("expected a LeaveGroup response, got {other:?}"),
         }
     }
 
-    /// Two dynamic members in a stable group of generation 2: (leader, other).
+    /// Forms a stable group of two dynamic members in generation 2. Returns the leader's and the follower's IDs.
     fn stable_pair(&mut self) -> (String, String) {
         let first = self.join_new();
         let first = self.joined(first).member_id;
@@ -229,7 +229,7 @@ impl Rig {
         (first, second.member_id)
     }
 
-    /// The coordinator dies; another one replays its log.
+    /// Replaces the coordinator with a new one that replays the log.
     fn restart(&mut self) {
         let settings = GroupSettings { initial_rebalance_delay: Duration::ZERO, ..GroupSettings::default() };
         let mut coordinator = Coordinator::new(settings);

@@ -1,6 +1,4 @@
-//! One call into a coordinator: its time, its settings, and the effects that gather.
-//!
-//! Pure.
+//! The context of one coordinator call, and the appends that are in flight between calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,22 +9,22 @@ use super::offsets::Committing;
 use super::records::GroupRecord;
 use super::request::{Append, AppendNumber, Clock, Effects, GroupAnswer, GroupBody, GroupSettings, Ticket};
 
-/// What happens when an append is finished.
+/// The action to take when an append finishes.
 #[derive(Clone, Debug)]
 pub(super) enum Then {
-    /// The group takes over this assignment, by member.
+    /// Applies the assignment, which is keyed by member ID.
     Assign { generation: i32, assignments: BTreeMap<String, bytes::Bytes> },
-    /// A static member came back under a new id.
+    /// Completes the replacement of a static member.
     Replace(Replacement),
-    /// Offsets become visible and the ticket is answered.
+    /// Makes the offsets visible and responds to the commit.
     Commit(Committing),
-    /// The ticket gets this answer, or the refusal of what was asked.
+    /// Sends the prepared response, or an error response to the request if the append failed.
     Answer { ticket: Ticket, answer: GroupAnswer, asked: Box<GroupBody> },
-    /// Nothing: the record only saves work after a restart.
+    /// No request is waiting for the append.
     Nothing,
 }
 
-/// A static member that came back while the group was stable.
+/// The replacement of a static member that rejoined a stable group with a new member ID.
 #[derive(Clone, Debug)]
 pub(super) struct Replacement {
     pub(super) ticket: Ticket,
@@ -37,7 +35,7 @@ pub(super) struct Replacement {
     pub(super) new_id: String,
 }
 
-/// One call.
+/// The inputs and accumulated effects of one operation on a group.
 pub(super) struct Turn<'a> {
     pub(super) clock: Clock,
     pub(super) settings: &'a GroupSettings,
@@ -47,7 +45,7 @@ pub(super) struct Turn<'a> {
     pub(super) pending: &'a mut Pending,
 }
 
-/// Appends that are not finished.
+/// The appends that are in flight, each with its group and completion.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     next: u64,
@@ -63,7 +61,7 @@ impl Pending {
         std::mem::take(&mut self.appends).into_values().map(|(_, then)| then)
     }
 
-    /// Offsets that are on their way into the log: group, topic and partition.
+    /// Returns the group, topic and partition of every offset with a commit in flight.
     pub(super) fn offsets(&self) -> BTreeSet<(String, String, i32)> {
         let mut offsets = BTreeSet::new();
         for (group_id, then) in self.appends.values() {
@@ -75,8 +73,9 @@ impl Pending {
         offsets
     }
 
-    /// Has commits under way leave out offsets that are deleted, named by group, topic and partition. Gives them by group: the records that
-    /// delete them must say so too, since they stand behind those of the commits.
+    /// Removes the offsets that match `is_deleted` from in-flight commits, and returns them by group.
+    ///
+    /// The caller must write tombstones for them, because the commit records will still reach the log.
     pub(super) fn forget(&mut self, is_gone: impl Fn(&str, &str, i32) -> bool) -> BTreeMap<String, Vec<(String, i32)>> {
         let mut forgotten: BTreeMap<String, Vec<(String, i32)>> = BTreeMap::new();
         for (group_id, then) in self.appends.values_mut() {
@@ -94,7 +93,9 @@ impl Pending {
         forgotten
     }
 
-    /// The group is deleted. The next one of its name counts its generations from the beginning: it must not take this one's assignment.
+    /// Discards a deleted group's in-flight assignment.
+    ///
+    /// A new group with the same ID restarts its generations from zero and could otherwise adopt that assignment.
     pub(super) fn forget_assignment(&mut self, group_id: &str) {
         for (id, then) in self.appends.values_mut() {
             if id == group_id && matches!(then, Then::Assign { .. }) {
@@ -103,7 +104,7 @@ impl Pending {
         }
     }
 
-    /// Whether something of this group is not finished.
+    /// Returns whether the group has an append in flight.
     pub(super) fn concerns(&self, group_id: &str) -> bool {
         self.appends.values().any(|(id, _)| id == group_id)
     }
@@ -119,7 +120,7 @@ impl Turn<'_> {
     }
 
     pub(super) fn append(&mut self, records: Vec<GroupRecord>, then: Then) -> AppendNumber {
-        assert!(!records.is_empty(), "an append has a record");
+        assert!(!records.is_empty(), "an append must have at least one record");
         let number = AppendNumber(self.pending.next);
         self.pending.next += 1;
         self.pending.appends.insert(number, (self.group_id.clone(), then));

@@ -1,4 +1,4 @@
-//! Looking at groups and deleting them.
+//! Tests for describing, listing and deleting groups and offsets.
 
 use sakia_protocol::messages::describe_groups::DescribedGroup;
 use sakia_protocol::messages::offset_commit::{
@@ -13,7 +13,7 @@ use crate::groups::states_named;
 
 fn commit(rig: &mut Rig, topic: &str, member_id: &str, generation: i32) {
     let ticket = ask_commit(rig, topic, member_id, generation);
-    rig.answer(ticket).expect("it is answered");
+    rig.answer(ticket).expect("the commit has a response");
 }
 
 fn ask_commit(rig: &mut Rig, topic: &str, member_id: &str, generation: i32) -> Ticket {
@@ -67,7 +67,7 @@ fn delete_offset(rig: &mut Rig, topic: &str) -> (ErrorCode, Option<ErrorCode>) {
 }
 
 #[test]
-fn a_group_that_does_not_exist_is_dead_and_from_version_6_an_error() {
+fn unknown_group_is_dead_and_an_error_since_version_6() {
     let mut rig = Rig::new();
     let old = describe(&mut rig, 5);
     assert_eq!((old.error_code, old.group_state.as_str()), (0, "Dead"));
@@ -78,7 +78,7 @@ fn a_group_that_does_not_exist_is_dead_and_from_version_6_an_error() {
 }
 
 #[test]
-fn a_stable_group_shows_its_members_with_their_parts() {
+fn describe_shows_assignments_only_in_stable_group() {
     let mut rig = Rig::new();
     let (leader, _) = rig.stable_pair();
     let shown = describe(&mut rig, 5);
@@ -94,7 +94,7 @@ fn a_stable_group_shows_its_members_with_their_parts() {
 }
 
 #[test]
-fn a_filter_of_very_many_names_comes_to_a_few_states() {
+fn large_state_filter_resolves_to_distinct_states() {
     let mut names = vec!["nonsense".to_owned(); 1000];
     names.extend(["stable", "Stable", "EMPTY"].map(str::to_owned));
     assert_eq!(states_named(&names, &[]), [State::Empty, State::Stable]);
@@ -111,7 +111,7 @@ fn lists_are_filtered_by_state_and_type() {
 }
 
 #[test]
-fn only_a_group_without_members_is_deleted_and_then_for_good() {
+fn only_empty_group_can_be_deleted_and_deletion_is_durable() {
     let mut rig = Rig::new();
     let (leader, other) = rig.stable_pair();
     commit(&mut rig, "t", &leader, 2);
@@ -125,7 +125,7 @@ fn only_a_group_without_members_is_deleted_and_then_for_good() {
 }
 
 #[test]
-fn a_commit_that_is_under_way_does_not_bring_a_deleted_group_back() {
+fn in_flight_commit_does_not_restore_deleted_group() {
     let mut rig = Rig::new();
     commit(&mut rig, "t", "", -1);
     rig.hold();
@@ -143,11 +143,11 @@ fn a_commit_that_is_under_way_does_not_bring_a_deleted_group_back() {
     assert_eq!(rig.answer(deleted), Some(GroupAnswer::Delete(ErrorCode::None)));
     assert!(rig.coordinator.is_empty());
     rig.restart();
-    assert!(rig.coordinator.is_empty(), "the log says the same");
+    assert!(rig.coordinator.is_empty(), "replay gives the same result");
 }
 
 #[test]
-fn offsets_of_topics_that_are_read_are_not_deleted() {
+fn offsets_of_subscribed_topics_cannot_be_deleted() {
     let mut rig = Rig::new();
     let (leader, _) = rig.stable_pair();
     commit(&mut rig, "t", &leader, 2);
@@ -158,7 +158,7 @@ fn offsets_of_topics_that_are_read_are_not_deleted() {
 }
 
 #[test]
-fn offsets_of_a_deleted_topic_go_with_it() {
+fn topic_deletion_removes_its_offsets() {
     let mut rig = Rig::new();
     commit(&mut rig, "t", "", -1);
     commit(&mut rig, "u", "", -1);
@@ -170,7 +170,7 @@ fn offsets_of_a_deleted_topic_go_with_it() {
 }
 
 #[test]
-fn a_first_commit_that_is_under_way_is_forgotten_with_its_group_its_topic_or_alone() {
+fn in_flight_commit_is_discarded_by_group_topic_or_offset_deletion() {
     for (what, kept) in [("group", 0), ("topic", 1), ("offset", 1)] {
         let mut rig = Rig::new();
         commit(&mut rig, "u", "", -1);
@@ -195,12 +195,12 @@ fn a_first_commit_that_is_under_way_is_forgotten_with_its_group_its_topic_or_alo
         let offsets = |rig: &Rig| rig.coordinator.group(GROUP).map_or(0, |group| group.offsets.len());
         assert_eq!(offsets(&rig), kept, "{what}");
         rig.restart();
-        assert_eq!(offsets(&rig), kept, "{what}: the log says the same");
+        assert_eq!(offsets(&rig), kept, "{what}: replay gives the same result");
     }
 }
 
 #[test]
-fn an_offset_that_is_committed_anew_when_it_expires_stays() {
+fn offset_with_in_flight_commit_does_not_expire() {
     let mut rig = Rig::new();
     commit(&mut rig, "t", "", -1);
     rig.until(8 * 24 * 60 * 60 * 1000);
@@ -211,12 +211,12 @@ fn an_offset_that_is_committed_anew_when_it_expires_stays() {
     rig.let_go(Ok(()));
     assert!(rig.group().offsets.of("t", 0).is_some());
     rig.restart();
-    assert!(rig.coordinator.group(GROUP).is_some(), "the log says the same");
+    assert!(rig.coordinator.group(GROUP).is_some(), "replay gives the same result");
 }
 
 #[test]
-fn many_offsets_are_deleted_while_as_many_are_committed() {
-    // Looked for one by one they would take minutes, and the other groups of the shard with them.
+fn bulk_offset_delete_scales_with_large_in_flight_commit() {
+    // A quadratic search would take minutes and block the shard's other groups.
     const MANY: i32 = 50_000;
     let mut rig = Rig::new();
     commit(&mut rig, "u", "", -1);
@@ -236,7 +236,7 @@ fn many_offsets_are_deleted_while_as_many_are_committed() {
 }
 
 #[test]
-fn an_assignment_of_a_deleted_group_is_not_taken_by_the_next_one_of_its_name() {
+fn recreated_group_ignores_assignment_of_deleted_group() {
     let mut rig = Rig::new();
     let first = rig.join_new();
     let first = rig.joined(first).member_id;
@@ -247,5 +247,5 @@ fn an_assignment_of_a_deleted_group_is_not_taken_by_the_next_one_of_its_name() {
     let second = rig.join_new();
     assert_eq!(rig.joined(second).generation_id, 1);
     rig.let_go(Ok(()));
-    assert_eq!(rig.state(), (State::CompletingRebalance, 1), "its leader has not shared anything out yet");
+    assert_eq!(rig.state(), (State::CompletingRebalance, 1), "the new leader has not sent an assignment");
 }

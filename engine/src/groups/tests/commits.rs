@@ -1,4 +1,4 @@
-//! groups-2: who may commit offsets, and what a fetch shows.
+//! Tests for committing, fetching and expiring offsets.
 
 use sakia_protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -35,7 +35,7 @@ fn codes(rig: &mut Rig, ticket: Ticket) -> Vec<(i32, ErrorCode)> {
             let rows = answer.topics.iter().flat_map(|topic| &topic.partitions);
             rows.map(|row| (row.partition_index, ErrorCode::from_wire(row.error_code))).collect()
         }
-        other => panic!("no answer to a commit: {other:?}"),
+        other => panic!("expected an OffsetCommit response, got {other:?}"),
     }
 }
 
@@ -57,7 +57,7 @@ fn fetch(rig: &mut Rig, topics: Option<Vec<i32>>) -> Vec<OffsetFetchResponsePart
             assert_eq!(answer.error_code, 0);
             answer.topics.into_iter().flat_map(|topic| topic.partitions).collect()
         }
-        other => panic!("no answer to a fetch of offsets: {other:?}"),
+        other => panic!("expected an OffsetFetch response, got {other:?}"),
     }
 }
 
@@ -66,7 +66,7 @@ fn offset(rig: &mut Rig) -> i64 {
 }
 
 #[test]
-fn a_commit_is_told_once_however_often_a_request_names_its_partition() {
+fn offset_fetch_deduplicates_partitions() {
     let mut rig = Rig::new();
     assert_eq!(commit(&mut rig, "", -1, 5), ErrorCode::None);
     let told: Vec<i64> = fetch(&mut rig, Some(vec![0, 1, 0])).iter().map(|row| row.committed_offset).collect();
@@ -74,7 +74,7 @@ fn a_commit_is_told_once_however_often_a_request_names_its_partition() {
 }
 
 #[test]
-fn without_members_anybody_may_commit_who_claims_no_generation() {
+fn empty_group_accepts_commits_without_generation() {
     let mut rig = Rig::new();
     assert_eq!(commit(&mut rig, "", 0, 5), ErrorCode::IllegalGeneration, "no such group");
     assert_eq!(commit(&mut rig, "who", 3, 5), ErrorCode::IllegalGeneration);
@@ -89,26 +89,26 @@ fn without_members_anybody_may_commit_who_claims_no_generation() {
 }
 
 #[test]
-fn with_members_only_a_member_of_the_generation_may_commit() {
+fn non_empty_group_accepts_commits_only_from_current_members() {
     let mut rig = Rig::new();
     let (leader, other) = rig.stable_pair();
-    assert_eq!(commit(&mut rig, "", -1, 1), ErrorCode::UnknownMemberId, "somebody else while members are active");
+    assert_eq!(commit(&mut rig, "", -1, 1), ErrorCode::UnknownMemberId, "a non-member cannot commit");
     assert_eq!(commit(&mut rig, &leader, 1, 1), ErrorCode::IllegalGeneration);
     assert_eq!(commit(&mut rig, &leader, -1, 1), ErrorCode::IllegalGeneration);
     assert_eq!(commit(&mut rig, "who", 2, 1), ErrorCode::UnknownMemberId);
     assert_eq!(offset(&mut rig), -1);
     assert_eq!(commit(&mut rig, &leader, 2, 1), ErrorCode::None);
-    // While the others join again it may still say how far it came.
+    // A member can still commit during the join phase.
     let third = rig.join_new();
     assert_eq!(commit(&mut rig, &leader, 2, 2), ErrorCode::None);
     let (a, b) = (rig.join(&leader), rig.join(&other));
     assert_eq!([third, a, b].map(|ticket| rig.joined(ticket).generation_id), [3; 3]);
-    assert_eq!(commit(&mut rig, &leader, 3, 3), ErrorCode::RebalanceInProgress, "it waits for sync");
+    assert_eq!(commit(&mut rig, &leader, 3, 3), ErrorCode::RebalanceInProgress, "the generation has no assignment yet");
     assert_eq!(offset(&mut rig), 2);
 }
 
 #[test]
-fn a_commit_is_a_sign_of_life() {
+fn commit_renews_session() {
     let mut rig = Rig::new();
     let (leader, other) = rig.stable_pair();
     for now in [8_000, 16_000, 24_000] {
@@ -120,7 +120,7 @@ fn a_commit_is_a_sign_of_life() {
 }
 
 #[test]
-fn metadata_up_to_the_bound_is_kept_and_more_is_refused_for_its_partition_alone() {
+fn oversized_metadata_fails_only_its_partition() {
     let mut rig = Rig::new();
     let (fits, exceeds) = ("x".repeat(OFFSET_METADATA_BYTES_MAX), "x".repeat(OFFSET_METADATA_BYTES_MAX + 1));
     let rows = vec![row(0, 1, &fits), row(1, 2, &exceeds), row(2, 3, "")];
@@ -132,11 +132,11 @@ fn metadata_up_to_the_bound_is_kept_and_more_is_refused_for_its_partition_alone(
     assert_eq!((shown[0].committed_offset, shown[0].committed_leader_epoch), (1, 4));
     assert_eq!((shown[1].committed_offset, shown[1].error_code), (-1, 0));
     assert_eq!(shown[2].committed_offset, 3);
-    assert_eq!(fetch(&mut rig, None).len(), 2, "all that are committed");
+    assert_eq!(fetch(&mut rig, None).len(), 2, "only the valid offsets are committed");
 }
 
 #[test]
-fn a_commit_that_names_more_partitions_than_a_group_may_have_is_refused_whole() {
+fn commit_with_too_many_partitions_is_rejected() {
     let mut rig = Rig::new();
     let ticket = rig.ask(GroupBody::Commit(committing("", -1, vec![row(0, 1, ""); OFFSETS_PER_GROUP_MAX + 1])));
     assert!(codes(&mut rig, ticket).iter().all(|(_, code)| *code == ErrorCode::InvalidCommitOffsetSize));
@@ -144,7 +144,7 @@ fn a_commit_that_names_more_partitions_than_a_group_may_have_is_refused_whole() 
 }
 
 #[test]
-fn an_offset_shows_when_its_record_stands_and_not_at_all_if_it_does_not() {
+fn offset_is_visible_only_after_successful_append() {
     let mut rig = Rig::new();
     commit(&mut rig, "", -1, 5);
     rig.hold();
@@ -163,7 +163,7 @@ fn an_offset_shows_when_its_record_stands_and_not_at_all_if_it_does_not() {
 }
 
 #[test]
-fn the_first_commit_of_a_group_that_fails_leaves_no_group() {
+fn failed_first_commit_creates_no_group() {
     let mut rig = Rig::new();
     rig.hold();
     let ticket = rig.ask(GroupBody::Commit(committing("", -1, vec![row(0, 9, "")])));
@@ -174,7 +174,7 @@ fn the_first_commit_of_a_group_that_fails_leaves_no_group() {
 }
 
 #[test]
-fn offsets_are_forgotten_after_their_retention() {
+fn offsets_expire_after_retention() {
     let day = 24 * 60 * 60 * 1000;
     let mut rig = Rig::new();
     commit(&mut rig, "", -1, 5);
@@ -190,11 +190,11 @@ fn offsets_are_forgotten_after_their_retention() {
     let effects = rig.coordinator.expire_offsets(rig.clock());
     rig.take(effects);
     assert_eq!(offset(&mut rig), -1);
-    assert_eq!(fetch(&mut rig, None).len(), 1, "its client asked for 10 days");
+    assert_eq!(fetch(&mut rig, None).len(), 1, "the client requested 10 days of retention");
     rig.until(10 * day);
     let effects = rig.coordinator.expire_offsets(rig.clock());
     rig.take(effects);
-    assert!(rig.coordinator.is_empty(), "nothing is left, so the group goes too");
+    assert!(rig.coordinator.is_empty(), "a group without offsets is deleted");
     rig.restart();
     assert!(rig.coordinator.is_empty());
 }
@@ -213,12 +213,12 @@ fn offsets_of_a_live_group_are_kept_while_their_topic_is_subscribed() {
     let effects = rig.coordinator.expire_offsets(rig.clock());
     rig.take(effects);
     assert_eq!(offset(&mut rig), 5);
-    assert_eq!(fetch(&mut rig, None).len(), 1, "nobody reads topic u");
+    assert_eq!(fetch(&mut rig, None).len(), 1, "no member subscribes to topic u");
     rig.leave(&leader, None);
     rig.leave(&other, None);
     let effects = rig.coordinator.expire_offsets(rig.clock());
     rig.take(effects);
-    assert_eq!(offset(&mut rig), 5, "the retention begins when the group is left");
+    assert_eq!(offset(&mut rig), 5, "retention starts when the group becomes empty");
     rig.now = 15 * day;
     let effects = rig.coordinator.expire_offsets(rig.clock());
     rig.take(effects);

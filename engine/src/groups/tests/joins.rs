@@ -1,4 +1,4 @@
-//! Empty → PreparingRebalance → CompletingRebalance, and back by new joins and by time.
+//! Tests for `JoinGroup` and the join phase of a rebalance.
 
 use super::*;
 use crate::groups::limits::PROTOCOLS_MAX;
@@ -20,7 +20,7 @@ fn from_version_4_a_new_member_first_gets_an_id() {
 }
 
 #[test]
-fn a_member_speaks_so_many_protocols_that_all_can_be_compared() {
+fn join_with_too_many_protocols_is_rejected() {
     let mut rig = Rig::new();
     let names: Vec<String> = (0..=PROTOCOLS_MAX).map(|number| format!("p{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -31,34 +31,34 @@ fn a_member_speaks_so_many_protocols_that_all_can_be_compared() {
 }
 
 #[test]
-fn an_id_that_was_given_out_is_kept_for_the_session_time() {
+fn pending_member_expires_after_session_timeout() {
     let mut rig = Rig::new();
     let first = rig.join_with(4, asking("", None));
     let member_id = rig.joined(first).member_id;
     rig.until(10_000);
-    assert!(rig.coordinator.is_empty(), "nothing is left of it");
+    assert!(rig.coordinator.is_empty(), "the group is removed");
     let late = rig.join(&member_id);
     assert_eq!(error(&rig.joined(late)), ErrorCode::UnknownMemberId);
 }
 
 #[test]
-fn the_first_round_waits_and_goes_on_waiting_while_members_come() {
+fn initial_delay_is_extended_by_new_members() {
     let mut rig = Rig::with(GroupSettings::default());
     let first = rig.join_new();
     rig.until(2_000);
     let second = rig.join_new();
     rig.until(5_999);
-    assert!(rig.waits(first) && rig.waits(second), "3 s, then 3 s more since somebody came");
+    assert!(rig.waits(first) && rig.waits(second), "the second member extends the 3 s delay by 3 s");
     rig.until(6_000);
     let (first, second) = (rig.joined(first), rig.joined(second));
     assert_eq!((first.generation_id, second.generation_id), (1, 1));
-    assert_eq!(first.members.len(), 2, "the first to come leads");
+    assert_eq!(first.members.len(), 2, "the first member is the leader");
     assert!(second.members.is_empty());
     assert_eq!(second.leader, first.member_id);
 }
 
 #[test]
-fn the_first_round_ends_after_the_rebalance_timeout_whoever_comes() {
+fn initial_delay_is_bounded_by_rebalance_timeout() {
     let mut rig = Rig::with(GroupSettings::default());
     let mut request = asking("", None);
     request.rebalance_timeout_ms = 7_000;
@@ -74,7 +74,7 @@ fn the_first_round_ends_after_the_rebalance_timeout_whoever_comes() {
 }
 
 #[test]
-fn a_new_member_makes_all_others_join_again_and_who_does_not_is_dropped() {
+fn new_member_triggers_rebalance_that_removes_absent_members() {
     let mut rig = Rig::new();
     let (leader, other) = rig.stable_pair();
     let third = rig.join_new();
@@ -82,7 +82,7 @@ fn a_new_member_makes_all_others_join_again_and_who_does_not_is_dropped() {
     assert_eq!(rig.heartbeat(&leader, None, 2), ErrorCode::RebalanceInProgress);
     let again = rig.join(&other);
     for now in (5_000..60_000).step_by(5_000) {
-        // The leader says that it lives, but does not come.
+        // The leader sends heartbeats but does not rejoin.
         rig.until(now);
         rig.heartbeat(&leader, None, 2);
     }
@@ -90,13 +90,13 @@ fn a_new_member_makes_all_others_join_again_and_who_does_not_is_dropped() {
     rig.until(60_000);
     let (third, again) = (rig.joined(third), rig.joined(again));
     assert_eq!((third.generation_id, again.generation_id), (3, 3));
-    assert_eq!(again.leader, other, "the oldest of those that came leads");
+    assert_eq!(again.leader, other, "the oldest rejoined member is the leader");
     assert_eq!(rig.group().size(), 2);
     assert_eq!(rig.heartbeat(&leader, None, 2), ErrorCode::UnknownMemberId);
 }
 
 #[test]
-fn a_follower_that_joins_unchanged_gets_the_same_generation_and_a_leader_starts_a_round() {
+fn unchanged_rejoin_triggers_rebalance_only_for_leader() {
     let mut rig = Rig::new();
     let (leader, other) = rig.stable_pair();
     let again = rig.join(&other);
@@ -109,7 +109,7 @@ fn a_follower_that_joins_unchanged_gets_the_same_generation_and_a_leader_starts_
 }
 
 #[test]
-fn a_follower_that_joins_with_other_metadata_starts_a_round() {
+fn rejoin_with_new_metadata_triggers_rebalance() {
     let mut rig = Rig::new();
     let (_, other) = rig.stable_pair();
     let mut request = asking(&other, None);
@@ -120,7 +120,7 @@ fn a_follower_that_joins_with_other_metadata_starts_a_round() {
 }
 
 #[test]
-fn a_join_whose_answer_was_lost_is_answered_again_while_the_assignment_is_awaited() {
+fn join_retry_in_completing_rebalance_gets_same_generation() {
     let mut rig = Rig::new();
     let first = rig.join_new();
     let first = rig.joined(first);
@@ -131,7 +131,7 @@ fn a_join_whose_answer_was_lost_is_answered_again_while_the_assignment_is_awaite
 }
 
 #[test]
-fn joins_that_cannot_be_are_refused_by_name() {
+fn invalid_joins_get_specific_error_codes() {
     let mut rig = Rig::new();
     let mut refused = |change: &dyn Fn(&mut JoinGroupRequest)| {
         let mut request = asking("", None);
@@ -145,7 +145,7 @@ fn joins_that_cannot_be_are_refused_by_name() {
     assert_eq!(refused(&|r| r.member_id = "who".to_owned()), ErrorCode::UnknownMemberId);
     assert_eq!(refused(&|r| r.protocols.clear()), ErrorCode::InconsistentGroupProtocol);
     assert_eq!(refused(&|r| r.protocol_type.clear()), ErrorCode::InconsistentGroupProtocol);
-    assert!(rig.coordinator.is_empty(), "a refused join leaves no group");
+    assert!(rig.coordinator.is_empty(), "a rejected join creates no group");
     rig.stable_pair();
     let mut other = asking("", None);
     other.protocols = protocols(&["cooperative-sticky"]);
@@ -159,7 +159,7 @@ fn joins_that_cannot_be_are_refused_by_name() {
 }
 
 #[test]
-fn a_full_group_takes_nobody_but_keeps_its_members() {
+fn full_group_rejects_only_new_members() {
     let settings = GroupSettings { initial_rebalance_delay: Duration::ZERO, group_size_max: 2, ..Default::default() };
     let mut rig = Rig::with(settings);
     let (leader, _) = rig.stable_pair();
@@ -170,7 +170,7 @@ fn a_full_group_takes_nobody_but_keeps_its_members() {
 }
 
 #[test]
-fn the_protocol_is_the_one_that_most_members_prefer_of_those_that_all_speak() {
+fn most_preferred_common_protocol_is_selected() {
     let mut rig = Rig::with(GroupSettings::default());
     let mut tickets = Vec::new();
     for names in [&["a", "b", "c"][..], &["c", "b"], &["c", "b", "d"]] {
@@ -184,7 +184,7 @@ fn the_protocol_is_the_one_that_most_members_prefer_of_those_that_all_speak() {
 }
 
 #[test]
-fn while_loading_and_after_resigning_everybody_is_told() {
+fn joins_fail_while_loading_and_after_resigning() {
     let mut rig = Rig::new();
     rig.stable_pair();
     let waiting = rig.join_new();
@@ -197,7 +197,7 @@ fn while_loading_and_after_resigning_everybody_is_told() {
 }
 
 #[test]
-fn a_member_that_was_never_heard_of_again_while_it_waits_to_join_first_is_dropped() {
+fn new_member_is_removed_after_join_timeout() {
     let mut rig = Rig::new();
     let (leader, other) = rig.stable_pair();
     let mut request = asking("", None);
@@ -212,7 +212,7 @@ fn a_member_that_was_never_heard_of_again_while_it_waits_to_join_first_is_droppe
 }
 
 #[test]
-fn a_client_that_is_given_an_id_and_never_joins_does_not_disturb_a_stable_group() {
+fn pending_member_does_not_trigger_rebalance() {
     let mut rig = Rig::new();
     let (leader, other) = rig.stable_pair();
     let gives_up = rig.join("");
@@ -224,7 +224,7 @@ fn a_client_that_is_given_an_id_and_never_joins_does_not_disturb_a_stable_group(
     for member_id in [&leader, &other] {
         assert_eq!(rig.heartbeat(member_id, None, 2), ErrorCode::None);
     }
-    // The session time of the id is over.
+    // The pending member's session timeout expires.
     rig.until(10_001);
     assert_eq!(rig.state(), (State::Stable, 2));
 }

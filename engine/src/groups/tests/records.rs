@@ -1,4 +1,4 @@
-//! The records of `__consumer_offsets` as bytes.
+//! Tests for the encoding of `__consumer_offsets` records.
 
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
@@ -58,7 +58,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Option<GroupRecord>, RecordError> 
 }
 
 #[test]
-fn records_are_kafkas_bytes_and_are_read_back() {
+fn records_match_kafka_encoding_and_round_trip() {
     let cases = [
         (offset_record(None), OFFSET_KEY, OFFSET_VALUE),
         (offset_record(Some(0x0c0d)), OFFSET_KEY, EXPIRING_VALUE),
@@ -90,14 +90,14 @@ fn older_and_compact_values_are_read() {
     match decode(GROUP_KEY, oldest) {
         Ok(Some(GroupRecord::Group { state: Some(state), .. })) => {
             assert_eq!((state.protocol, state.leader, state.state_since_ms), (None, None, None));
-            assert_eq!(state.members[0].rebalance_timeout, ms(0x0200), "as long as the session");
+            assert_eq!(state.members[0].rebalance_timeout, ms(0x0200), "it defaults to the session timeout");
         }
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn tombstones_and_foreign_kinds_are_told_apart() {
+fn tombstones_are_decoded_and_unknown_record_types_skipped() {
     let tombstone = GroupRecord::decode(&Bytes::from_static(GROUP_KEY), None);
     assert_eq!(tombstone, Ok(Some(GroupRecord::Group { group_id: "g".to_owned(), state: None })));
     for kind in 3..=23_u8 {
@@ -106,13 +106,13 @@ fn tombstones_and_foreign_kinds_are_told_apart() {
 }
 
 #[test]
-fn damaged_records_are_errors_and_never_panics() {
+fn corrupt_records_return_errors_without_panicking() {
     for (key, value) in [(OFFSET_KEY, OFFSET_VALUE), (OFFSET_KEY, EXPIRING_VALUE), (GROUP_KEY, GROUP_VALUE)] {
         for len in 0..value.len() {
-            assert!(decode(key, &value[..len]).is_err(), "cut at {len}");
+            assert!(decode(key, &value[..len]).is_err(), "value truncated at {len}");
         }
         for len in 0..key.len() {
-            assert!(decode(&key[..len], value).is_err(), "key cut at {len}");
+            assert!(decode(&key[..len], value).is_err(), "key truncated at {len}");
         }
         for place in 0..value.len() {
             for bit in 0..8 {

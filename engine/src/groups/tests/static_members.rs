@@ -1,8 +1,8 @@
-//! groups-1: static members across restarts of members and of the coordinator.
+//! Tests for static membership (KIP-345) across member and coordinator restarts.
 
 use super::*;
 
-/// Instances i1 (leader) and i2 in a stable group of generation 2: their member ids.
+/// Forms a stable group of instances i1 (the leader) and i2 in generation 2, and returns their member IDs.
 fn pair(rig: &mut Rig) -> (String, String) {
     let first = rig.join_static("", "i1");
     let first = rig.joined(first).member_id;
@@ -18,7 +18,7 @@ fn pair(rig: &mut Rig) -> (String, String) {
 }
 
 #[test]
-fn a_restarted_member_takes_its_place_without_a_rebalance() {
+fn restarted_static_member_rejoins_without_rebalance() {
     let mut rig = Rig::new();
     let (first, second) = pair(&mut rig);
     let back = rig.join_static("", "i2");
@@ -44,7 +44,7 @@ fn a_restarted_member_takes_its_place_without_a_rebalance() {
 }
 
 #[test]
-fn a_restarted_leader_does_not_share_anew() {
+fn restarted_static_leader_skips_assignment() {
     for version in [5, 9] {
         let mut rig = Rig::new();
         let (first, _) = pair(&mut rig);
@@ -55,7 +55,11 @@ fn a_restarted_leader_does_not_share_anew() {
             assert!(back.skip_assignment);
             assert_eq!((&back.leader, back.members.len()), (&back.member_id, 2));
         } else {
-            assert_eq!((&back.leader, back.members.len()), (&first, 0), "it is told that another one leads");
+            assert_eq!(
+                (&back.leader, back.members.len()),
+                (&first, 0),
+                "the response names the old member ID as the leader"
+            );
         }
         let sync = rig.sync(&back.member_id, 2, &[]);
         assert_eq!(rig.synced(sync).assignment, "one");
@@ -64,7 +68,7 @@ fn a_restarted_leader_does_not_share_anew() {
 }
 
 #[test]
-fn a_restarted_member_with_another_subscription_starts_a_round() {
+fn restarted_member_with_new_subscription_triggers_rebalance() {
     let mut rig = Rig::new();
     pair(&mut rig);
     let mut request = asking("", Some("i2"));
@@ -86,11 +90,11 @@ fn members_and_their_ids_survive_a_restart_of_the_coordinator() {
     assert_eq!(rig.heartbeat(&back, Some("i2"), 2), ErrorCode::None);
     assert_eq!(rig.heartbeat(&second, Some("i2"), 2), ErrorCode::FencedInstanceId);
     let again = rig.join_static("", "i1");
-    assert_eq!(rig.joined(again).generation_id, 2, "and a restart of the member right after it");
+    assert_eq!(rig.joined(again).generation_id, 2, "a member restart after a coordinator restart needs no rebalance");
 }
 
 #[test]
-fn of_two_first_joins_of_one_instance_exactly_one_survives() {
+fn second_join_with_same_instance_id_fences_first() {
     let mut rig = Rig::new();
     let (first, _) = pair(&mut rig);
     let one = rig.join_static("", "i3");
@@ -105,7 +109,7 @@ fn of_two_first_joins_of_one_instance_exactly_one_survives() {
 }
 
 #[test]
-fn a_member_that_is_replaced_while_it_waits_for_its_assignment_is_told() {
+fn replaced_member_is_fenced_while_waiting_for_assignment() {
     let mut rig = Rig::new();
     let (first, second) = pair(&mut rig);
     let again = rig.join_static(&first, "i1");
@@ -121,7 +125,7 @@ fn a_member_that_is_replaced_while_it_waits_for_its_assignment_is_told() {
 }
 
 #[test]
-fn a_replacement_that_cannot_be_stored_leaves_the_old_member_in_place() {
+fn failed_replacement_write_keeps_old_member() {
     let mut rig = Rig::new();
     let (_, second) = pair(&mut rig);
     rig.hold();
@@ -133,21 +137,21 @@ fn a_replacement_that_cannot_be_stored_leaves_the_old_member_in_place() {
 }
 
 #[test]
-fn a_static_member_that_stays_away_keeps_its_place_in_a_round_but_not_beyond_its_session() {
+fn absent_static_member_is_removed_when_session_expires() {
     let mut rig = Rig::new();
     let (first, _) = pair(&mut rig);
     rig.until(5_000);
     let again = rig.join_static(&first, "i1");
-    assert!(rig.waits(again), "the round waits for i2");
+    assert!(rig.waits(again), "the rebalance waits for i2");
     rig.until(9_999);
     assert_eq!(rig.group().size(), 2);
     rig.until(10_000);
     let again = rig.joined(again);
-    assert_eq!((again.generation_id, again.members.len()), (3, 1), "its partitions move");
+    assert_eq!((again.generation_id, again.members.len()), (3, 1), "i2 is removed");
 }
 
 #[test]
-fn a_round_that_ends_before_the_session_keeps_the_absent_static_member_as_a_member() {
+fn absent_static_member_survives_rebalance_timeout() {
     let mut rig = Rig::new();
     let mut request = asking("", Some("i1"));
     request.session_timeout_ms = 100_000;
@@ -166,7 +170,7 @@ fn a_round_that_ends_before_the_session_keeps_the_absent_static_member_as_a_memb
     });
     rig.until(60_000);
     let again = rig.joined(again);
-    assert_eq!((again.generation_id, again.members.len()), (3, 2), "i2 still counts");
+    assert_eq!((again.generation_id, again.members.len()), (3, 2), "i2 is still a member");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Everything at once, in any order: clients that forget, restart and vanish, appends that are late or fail.
+//! A randomized test that interleaves client requests, restarts and timeouts with delayed and failed appends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,7 +61,7 @@ impl Storm {
             7 => self.heartbeat(number),
             8 => self.commit(number),
             9 => {
-                // A process that was restarted knows nothing any more.
+                // A restarted client has lost its member ID.
                 self.clients[number].member_id.clear();
             }
             10 if self.roll(3) == 0 => {
@@ -122,9 +122,9 @@ impl Storm {
         self.open.insert(ticket, number);
     }
 
-    /// Appends end in the order in which they were made, as in a log.
+    /// Finishes the oldest append, because a log completes appends in order.
     fn finish_append(&mut self) {
-        self.waiting.append(self.rig.held.as_mut().expect("appends are held"));
+        self.waiting.append(self.rig.held.as_mut().expect("appends are paused"));
         if self.waiting.is_empty() {
             return;
         }
@@ -135,7 +135,7 @@ impl Storm {
 
     fn collect(&mut self) {
         for (ticket, answer) in std::mem::take(&mut self.rig.answers) {
-            assert!(self.answered.insert(ticket), "answered twice: {answer:?}");
+            assert!(self.answered.insert(ticket), "duplicate response: {answer:?}");
             let Some(number) = self.open.remove(&ticket) else { continue };
             if let GroupAnswer::Join(answer) = answer {
                 self.joined(number, answer);
@@ -145,7 +145,7 @@ impl Storm {
             self.generation = 0;
             return;
         };
-        assert!(group.generation() >= self.generation, "the generation fell");
+        assert!(group.generation() >= self.generation, "the generation decreased");
         self.generation = group.generation();
         for (instance, member_id) in &group.static_members {
             let member = group.members.get(member_id).expect("a static member is a member");
@@ -153,7 +153,7 @@ impl Storm {
         }
         match group.state() {
             State::Empty => assert_eq!(group.size(), 0),
-            // Everybody may be gone while an id that was given out is awaited.
+            // The group can have no members while it waits for a pending member.
             State::PreparingRebalance => {}
             State::CompletingRebalance | State::Stable => assert!(group.size() > 0),
         }
@@ -182,7 +182,7 @@ impl Storm {
         }
     }
 
-    /// What a new coordinator reads from the log is what this one kept.
+    /// Asserts that replaying the log restores the coordinator's committed offsets.
     fn compare_with_replay(&mut self) {
         while !self.waiting.is_empty() || self.rig.held.as_ref().is_some_and(|held| !held.is_empty()) {
             self.finish_append();
@@ -202,7 +202,7 @@ impl Storm {
 }
 
 #[test]
-fn every_request_is_answered_exactly_once_and_the_group_stays_whole() {
+fn random_operations_keep_invariants_and_get_one_response_each() {
     let mut stable = 0;
     for seed in 0..400 {
         let run = std::panic::catch_unwind(|| {
@@ -219,10 +219,10 @@ fn every_request_is_answered_exactly_once_and_the_group_stays_whole() {
             let effects = coordinator.resign();
             storm.rig.answers.extend(effects.answers);
             storm.collect();
-            assert!(storm.open.is_empty(), "never answered: {:?}", storm.open);
+            assert!(storm.open.is_empty(), "requests without a response: {:?}", storm.open);
             stable
         });
         stable += run.unwrap_or_else(|_| panic!("seed {seed}"));
     }
-    assert!(stable > 5_000, "the storm hardly lets a group become stable: {stable}");
+    assert!(stable > 5_000, "the group was stable in too few steps: {stable}");
 }

@@ -1,4 +1,4 @@
-//! CompletingRebalance → Stable, staying in it, and leaving.
+//! Tests for `SyncGroup`, `Heartbeat` and `LeaveGroup`.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn a_group_does_not_keep_whole_requests_in_memory() {
     request.protocols[0].metadata = frame.slice(..10);
     let ticket = rig.join_with(3, request);
     let member_id = rig.joined(ticket).member_id;
-    assert!(frame.is_unique(), "what a member speaks is a copy");
+    assert!(frame.is_unique(), "the protocol metadata must be copied");
     let ticket = rig.ask(GroupBody::Sync(SyncGroupRequest {
         group_id: GROUP.to_owned(),
         generation_id: 1,
@@ -19,11 +19,11 @@ fn a_group_does_not_keep_whole_requests_in_memory() {
         ..Default::default()
     }));
     assert_eq!(rig.synced(ticket).assignment, frame.slice(10..20));
-    assert!(frame.is_unique(), "and so is its assignment");
+    assert!(frame.is_unique(), "the assignment must be copied");
 }
 
 #[test]
-fn the_assignment_is_stored_before_anybody_gets_it() {
+fn assignment_is_committed_before_it_is_returned() {
     let mut rig = Rig::new();
     let first = rig.join_new();
     let first = rig.joined(first).member_id;
@@ -41,7 +41,7 @@ fn the_assignment_is_stored_before_anybody_gets_it() {
 }
 
 #[test]
-fn an_assignment_that_could_not_be_stored_starts_a_round() {
+fn failed_assignment_write_triggers_rebalance() {
     let mut rig = Rig::new();
     let first = rig.join_new();
     let first = rig.joined(first).member_id;
@@ -55,7 +55,7 @@ fn an_assignment_that_could_not_be_stored_starts_a_round() {
 }
 
 #[test]
-fn an_assignment_of_a_generation_that_is_over_is_forgotten() {
+fn assignment_of_previous_generation_is_ignored() {
     let mut rig = Rig::new();
     let first = rig.join_new();
     let first = rig.joined(first).member_id;
@@ -70,7 +70,7 @@ fn an_assignment_of_a_generation_that_is_over_is_forgotten() {
 }
 
 #[test]
-fn syncs_that_cannot_be_are_refused_by_name() {
+fn invalid_syncs_get_specific_error_codes() {
     let mut rig = Rig::new();
     let unknown = rig.sync("who", 1, &[]);
     assert_eq!(ErrorCode::from_wire(rig.synced(unknown).error_code), ErrorCode::UnknownMemberId);
@@ -109,11 +109,11 @@ fn members_that_never_fetch_their_assignment_are_dropped() {
         }
     }
     assert_eq!(rig.state(), (State::PreparingRebalance, 3));
-    assert_eq!(rig.group().size(), 2, "the one without an assignment is gone");
+    assert_eq!(rig.group().size(), 2, "the member that did not sync is removed");
 }
 
 #[test]
-fn heartbeats_are_judged_by_member_and_generation() {
+fn heartbeat_validates_member_and_generation() {
     let mut rig = Rig::new();
     assert_eq!(rig.heartbeat("who", None, 1), ErrorCode::UnknownMemberId);
     let (leader, other) = rig.stable_pair();
@@ -124,7 +124,7 @@ fn heartbeats_are_judged_by_member_and_generation() {
 }
 
 #[test]
-fn a_silent_member_is_dropped_after_its_session_and_the_others_share_anew() {
+fn session_expiry_removes_member_and_triggers_rebalance() {
     let mut rig = Rig::new();
     let (leader, other) = rig.stable_pair();
     rig.until(9_000);
@@ -139,7 +139,7 @@ fn a_silent_member_is_dropped_after_its_session_and_the_others_share_anew() {
 }
 
 #[test]
-fn who_leaves_is_gone_at_once_and_the_last_one_leaves_an_empty_group() {
+fn leave_removes_member_immediately_and_last_leave_empties_group() {
     let mut rig = Rig::new();
     let (leader, other) = rig.stable_pair();
     assert_eq!(rig.leave("who", None), ErrorCode::UnknownMemberId);
@@ -159,19 +159,19 @@ fn who_leaves_is_gone_at_once_and_the_last_one_leaves_an_empty_group() {
 }
 
 #[test]
-fn a_promised_id_that_is_given_back_no_longer_holds_up_the_round() {
+fn leaving_pending_member_unblocks_rebalance() {
     let mut rig = Rig::new();
     let (leader, other) = rig.stable_pair();
     let promised = rig.join_with(4, asking("", None));
     let promised = rig.joined(promised).member_id;
     let (a, b) = (rig.join(&leader), rig.join(&other));
-    assert!(rig.waits(a), "somebody is about to join");
+    assert!(rig.waits(a), "the rebalance waits for the pending member");
     assert_eq!(rig.leave(&promised, None), ErrorCode::None);
     assert_eq!((rig.joined(a).generation_id, rig.joined(b).generation_id), (3, 3));
 }
 
 #[test]
-fn dynamic_members_go_on_after_a_restart_of_the_coordinator() {
+fn dynamic_members_survive_coordinator_restart() {
     let mut rig = Rig::new();
     let (leader, other) = rig.stable_pair();
     rig.restart();
@@ -182,5 +182,5 @@ fn dynamic_members_go_on_after_a_restart_of_the_coordinator() {
         assert_eq!(rig.synced(sync).assignment, part);
     }
     rig.until(10_000);
-    assert_eq!(rig.group().size(), 0, "a fresh session, and no longer");
+    assert_eq!(rig.group().size(), 0, "restored sessions expire after one timeout");
 }
