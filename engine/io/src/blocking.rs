@@ -1,4 +1,4 @@
-//! Calls that block, away from the shard's thread.
+//! Runs blocking calls outside the shard's thread.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -6,20 +6,22 @@ use crate::driver::{Op, Outcome};
 use crate::oneshot::oneshot;
 use crate::operation::begin;
 
-/// Runs `call` on a helper thread (the simulator: at once, in place). A panic of `call` is a panic of the waiting task. When
-/// dropped before its end, the call still runs to its end. The call makes no use of this crate: it is in no shard.
+/// Runs `call` on the blocking thread pool and returns its result. The simulator runs it inline.
+///
+/// A panic in `call` propagates to the awaiting task. Dropping the future does not cancel the call. `call` runs outside
+/// any shard, so it must not use this crate's runtime functions.
 pub async fn blocking<R: Send + 'static>(call: impl FnOnce() -> R + Send + 'static) -> R {
     let (reply, answer) = oneshot();
     let job = move || {
-        // Nobody may wait any more.
+        // The send fails if the caller has dropped the future.
         let _unwanted = reply.send(catch_unwind(AssertUnwindSafe(call)));
     };
     match begin(Op::Blocking(Box::new(job))).await {
         Outcome::Done(Ok(())) => {}
-        Outcome::Done(Err(error)) => panic!("a blocking call was not run: {error}"),
-        _ => unreachable!("a blocking call gives Done"),
+        Outcome::Done(Err(error)) => panic!("failed to run blocking call: {error}"),
+        _ => unreachable!("blocking call must complete with Outcome::Done"),
     }
-    match answer.await.expect("the call has run when its operation is done") {
+    match answer.await.expect("blocking call sends its result before its operation completes") {
         Ok(result) => result,
         Err(panic) => resume_unwind(panic),
     }

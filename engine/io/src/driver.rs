@@ -1,11 +1,13 @@
-//! The seam between the scheduler and the world: everything a shard asks of disk, network, clock and chance.
+//! The interface between the executor and the environment: disk, network, clocks and randomness.
 //!
-//! Path: from the futures of `file`, `net` and `fs` through `executor` to a `Driver` (`uring` in production, `sim` under a
-//! seed) and back as `Completion`s.
+//! The futures in `file`, `net` and `fs` submit an [`Op`] through the executor to a [`Driver`] (io_uring in production,
+//! the simulator in tests), which later returns a [`Completion`].
 //!
-//! Invariant: an operation owns all memory it touches, from `push` until its completion, also when it was cancelled.
-//! Invariant: every pushed operation gives exactly one completion with the same id, in whatever order; a cancelled one too.
-//! Invariant: a driver wakes nobody and calls nothing of the scheduler; it only returns completions from `turn`.
+//! # Invariants
+//! - An operation owns all memory that it accesses from `push` until its completion, even if it is cancelled.
+//! - Every pushed operation, cancelled or not, produces exactly one completion with the same ID. Completions arrive in
+//!   any order.
+//! - A driver never wakes a task or calls into the executor. It only returns completions from `turn`.
 
 use std::fmt;
 use std::io;
@@ -23,7 +25,7 @@ use crate::fs::DirEntry;
 use crate::memory::{BlockLease, ReadBuffer};
 use crate::moment::Moment;
 
-/// Names one operation in flight of one shard: a slot number (low 32 bits) and how often the slot was used (31 bits).
+/// Identifies an in-flight operation within a shard: a slot index (low 32 bits) and the slot's generation (31 bits).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OpId(u64);
 
@@ -31,11 +33,11 @@ impl OpId {
     pub(crate) fn new(slot: u32, turn: u32) -> OpId {
         OpId(u64::from(turn & 0x7fff_ffff) << 32 | u64::from(slot))
     }
-    /// Small and dense; no two operations in flight share it.
+    /// Returns the slot index. Indexes are small and dense, and no two in-flight operations share one.
     pub fn slot(self) -> usize {
-        usize::try_from(self.0 & 0xffff_ffff).expect("32 bits fit a usize on the platforms we build for")
+        usize::try_from(self.0 & 0xffff_ffff).expect("u32 fits in usize on supported platforms")
     }
-    /// Below 2^63.
+    /// Returns the ID as an integer below 2^63.
     pub fn to_u64(self) -> u64 {
         self.0
     }
@@ -44,8 +46,10 @@ impl OpId {
     }
 }
 
-/// One open file, listener or stream. The driver chose the number; when the last clone is gone, the shard pushes
-/// `Op::Close` with it. Operations in flight hold a clone, so a number is never closed below them.
+/// A reference-counted handle to an open file, listener or stream.
+///
+/// The driver assigns the handle number. When the last clone is dropped, the shard submits `Op::Close` for it.
+/// In-flight operations hold a clone, so a handle is never closed while it is in use.
 #[derive(Clone)]
 pub struct Handle(Rc<OpenHandle>);
 
@@ -58,11 +62,12 @@ impl Handle {
     pub(crate) fn new(number: u64, owner: &Rc<Core>) -> Handle {
         Handle(Rc::new(OpenHandle { number, owner: Rc::downgrade(owner) }))
     }
-    /// The number the driver gave in `Outcome::Opened`, `Accepted`, `Connected`, `FsAnswer::Locked` or `listen`.
+    /// Returns the number that the driver assigned in `Outcome::Opened`, `Accepted`, `Connected`, `FsResponse::Locked`
+    /// or `listen`.
     pub fn number(&self) -> u64 {
         self.0.number
     }
-    /// The number, not closed any more by a drop, when this is the last clone.
+    /// Returns the handle number if this is the last clone. The caller then becomes responsible for closing it.
     pub(crate) fn into_number(self) -> Option<u64> {
         let mut open = Rc::try_unwrap(self.0).ok()?;
         open.owner = Weak::new();
@@ -72,7 +77,7 @@ impl Handle {
 
 impl Drop for OpenHandle {
     fn drop(&mut self) {
-        // After the shard ended, its driver has closed everything already.
+        // If the shard has already stopped, its driver has closed every handle.
         if let Some(owner) = self.owner.upgrade() {
             owner.close_later(self.number);
         }
@@ -85,8 +90,9 @@ impl fmt::Debug for Handle {
     }
 }
 
-/// Held by a write or send in flight; its drop (at the completion) gives the range or the stream free again.
-/// Drivers only keep it together with the rest of the operation.
+/// Reserves a file range or a stream for an in-flight write or send, and releases it when dropped.
+///
+/// Drivers only need to keep the guard alive until the operation completes.
 pub struct InFlight {
     pub(crate) ranges: Rc<std::cell::RefCell<Vec<Range<u64>>>>,
     pub(crate) range: Range<u64>,
@@ -95,53 +101,58 @@ pub struct InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         let mut ranges = self.ranges.borrow_mut();
-        let at = ranges.iter().position(|r| *r == self.range).expect("the range was entered when the guard was made");
+        let at = ranges.iter().position(|r| *r == self.range).expect("range was registered when the guard was created");
         ranges.swap_remove(at);
     }
 }
 
-/// What a shard asks of its driver. Positions and lengths are bytes.
+/// An operation that a shard submits to its driver. Positions and lengths are in bytes.
 pub enum Op {
-    /// Gives `Outcome::Opened`.
+    /// Opens a file. Completes with `Outcome::Opened`.
     Open { path: PathBuf, options: OpenOptions },
-    /// Gives `Done`. No operation on the number is in flight and none follows.
+    /// Closes a handle that has no in-flight operations and will not be used again. Completes with `Done`.
     Close { number: u64 },
-    /// Gives `Size`.
+    /// Queries the file size. Completes with `Size`.
     Size { file: Handle },
-    /// Fills `buffer` from `position` on (both multiples of `BLOCK`), short only at the end of the file. Gives `Read`.
+    /// Fills `buffer` starting at `position`. The capacity and the position must be multiples of `BLOCK`. The read is
+    /// short only at the end of the file. Completes with `Read`.
     Read { file: Handle, buffer: ReadBuffer, position: u64 },
-    /// Writes all of `blocks` or fails; a failed or cancelled write may have written any part. Gives `Done`.
+    /// Writes all of `blocks` or fails. A failed or cancelled write may have written any subset of the data. Completes
+    /// with `Done`.
     Write { file: Handle, blocks: BlockLease, position: u64, in_flight: InFlight },
-    /// What was completely written before the push is on stable storage (data and size). Gives `Done`.
+    /// Makes the data and file size of all previously completed writes durable. Completes with `Done`.
     Sync { file: Handle },
-    /// Gives `Done`.
+    /// Sets the file length. Completes with `Done`.
     Truncate { file: Handle, len: u64 },
-    /// Reserves space up to `len` without a change of the file's size. Gives `Done`.
+    /// Preallocates space up to `len` without changing the file size. Completes with `Done`.
     Allocate { file: Handle, len: u64 },
-    /// Gives `Fs`.
+    /// Runs a path-based file system call. Completes with `Fs`.
     Fs(FsCall),
-    /// Gives `Accepted`.
+    /// Accepts one connection. Completes with `Accepted`.
     Accept { listener: Handle },
-    /// Resolves `host` (a name or an address) and connects. Gives `Connected`.
+    /// Resolves `host` (a host name or IP address) and connects to it. Completes with `Connected`.
     Connect { host: String, port: u16 },
-    /// Appends to `buffer` within its spare capacity (at least one byte, asserted by the caller). Gives `Received`.
+    /// Receives into the spare capacity of `buffer`, which must be at least one byte. Completes with `Received`.
     Recv { stream: Handle, buffer: BytesMut },
-    /// Sends all parts in order or fails; a failed or cancelled send may have sent any prefix. Gives `Done`.
+    /// Sends all parts in order or fails. A failed or cancelled send may have sent any prefix. Completes with `Done`.
     Send { stream: Handle, parts: Vec<Bytes>, in_flight: InFlight },
-    /// Half-close: the peer reads to the end; receiving goes on. Gives `Done`.
+    /// Shuts down the write half, so that the peer reads EOF. The read half stays open. Completes with `Done`.
     Shutdown { stream: Handle },
-    /// Runs the closure away from the shard's thread (the simulator: at once). It does not unwind. Gives `Done`.
+    /// Runs a closure on the blocking pool (inline in the simulator). The closure must not panic. Completes with
+    /// `Done`.
     Blocking(Box<dyn FnOnce() + Send>),
 }
 
-/// Calls on names of the file system.
+/// A path-based file system call.
 #[derive(Debug)]
 pub enum FsCall {
-    /// Answer `Content`.
+    /// Reads a whole file. Returns `Content`.
     ReadFile(PathBuf),
-    /// All or nothing, also over a power loss: temporary file `<name>.new` beside it, sync, rename, sync of the folder. `Done`.
+    /// Replaces a file atomically, even across a power loss: writes `<name>.new`, syncs it, renames it and syncs the
+    /// directory. Returns `Done`.
     ReplaceFile(PathBuf, Vec<u8>),
-    /// Not durable before `SyncDir` of the folder(s). `Done`.
+    /// Renames a file or directory. The rename is durable only after `SyncDir` on the affected directories. Returns
+    /// `Done`.
     Rename {
         from: PathBuf,
         to: PathBuf,
@@ -149,12 +160,12 @@ pub enum FsCall {
     RemoveFile(PathBuf),
     RemoveDirAll(PathBuf),
     CreateDirAll(PathBuf),
-    /// Answer `Entries`, sorted by name.
+    /// Lists a directory. Returns `Entries`, sorted by name.
     ListDir(PathBuf),
     SyncDir(PathBuf),
-    /// Answer `Exists`.
+    /// Checks whether a path exists. Returns `Exists`.
     Exists(PathBuf),
-    /// Takes `<folder>/.lock` for this process, error `WouldBlock` when another one has it. Answer `Locked`.
+    /// Locks `<dir>/.lock` for this process. Returns `Locked`, or fails with `WouldBlock` if the lock is already held.
     Lock(PathBuf),
 }
 
@@ -164,7 +175,7 @@ pub enum FsAnswer {
     Content(Vec<u8>),
     Entries(Vec<DirEntry>),
     Exists(bool),
-    /// The lock is held until the number is closed.
+    /// The lock is held until this handle number is closed.
     Locked(u64),
 }
 
@@ -173,64 +184,71 @@ pub struct Completion {
     pub outcome: Outcome,
 }
 
-/// The result of an operation, with the memory that goes back. A cancelled operation ends with the error kind
-/// `Interrupted` (`cancelled()`) or as if it had not been cancelled.
+/// The result of an operation, together with any buffer that returns to the caller.
+///
+/// A cancelled operation either fails with `ErrorKind::Interrupted` (see [`cancelled`]) or completes normally.
 pub enum Outcome {
     Done(io::Result<()>),
     Opened(io::Result<u64>),
     Size(io::Result<u64>),
     Read(io::Result<ReadBuffer>),
     Fs(io::Result<FsAnswer>),
-    /// The number of the stream and the peer.
+    /// The handle number of the new stream and the peer address.
     Accepted(io::Result<(u64, SocketAddr)>),
     Connected(io::Result<(u64, SocketAddr)>),
-    /// Bytes appended (0: the peer closed its side) and the buffer, in every case.
+    /// The number of bytes received (0 means EOF) and the buffer, which is returned even on error.
     Received(io::Result<usize>, BytesMut),
 }
 
-/// The error of a cancelled operation.
+/// Returns the error with which a cancelled operation completes.
 pub fn cancelled() -> io::Error {
     io::Error::new(io::ErrorKind::Interrupted, "the operation was cancelled")
 }
 
-/// How long `turn` may wait for a completion.
+/// How long [`Driver::turn`] may block while waiting for a completion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wait {
-    /// Not at all. The only one a simulated driver sees.
+    /// Do not block. The simulated driver supports only this variant.
     No,
     Until(Moment),
     Forever,
 }
 
-/// A shard's world. Used by one thread only; made on that thread.
+/// A shard's source of I/O, time and randomness. A driver is created and used on a single thread.
 pub trait Driver {
-    /// Begins an operation. It may already be done at the next `turn`, never inside this call.
+    /// Starts an operation. Its completion is returned by a later `turn`, never from within this call.
     fn push(&mut self, id: OpId, op: Op);
-    /// Nobody waits for `id` any more. The completion still comes, once; until then the operation keeps its memory.
+    /// Requests cancellation of `id`. The operation still completes exactly once and keeps its memory until then.
     fn cancel(&mut self, id: OpId);
-    /// Submits what was pushed, waits at most as told, adds what completed since the last turn.
+    /// Submits pushed operations, blocks as long as `wait` allows, and appends new completions to `completions`.
     fn turn(&mut self, wait: Wait, completions: &mut Vec<Completion>);
-    /// Binds with SO_REUSEPORT; gives the listener's number and its address (a port where 0 was asked).
+    /// Binds a listener with `SO_REUSEPORT` and returns its handle number and bound address, including the assigned
+    /// port if port 0 was requested.
+    ///
+    /// # Errors
+    /// Fails if the socket cannot be created or bound.
     fn listen(&mut self, address: SocketAddr) -> io::Result<(u64, SocketAddr)>;
-    /// Monotonic. In production the same for all shards of the process.
+    /// Returns monotonic time. In production, all shards of a process share one clock.
     fn now(&self) -> Moment;
     fn wall_clock_ms(&self) -> i64;
     fn fill_random(&mut self, bytes: &mut [u8]);
-    /// What ends this driver's `turn` from another thread.
+    /// Returns a handle that interrupts this driver's `turn` from another thread.
     fn remote_wake(&self) -> Arc<dyn RemoteWake>;
-    /// Wakes another shard from this one, at the latest in the next `turn`.
+    /// Wakes another shard, no later than during this driver's next `turn`.
     fn wake_shard(&mut self, other: &Arc<dyn RemoteWake>) {
         other.wake();
     }
-    /// The shard has ended, all its tasks are dropped: returns when no operation holds memory any more.
+    /// Blocks until no operation holds memory. The executor calls this after it has dropped all tasks.
     fn stop(&mut self);
 }
 
-/// Ends a `turn` that waits, from any thread. Called at most once per sleep of the shard. The simulator's does nothing:
-/// its world asks `Shard::is_ready`.
+/// Interrupts a blocked [`Driver::turn`] from any thread.
+///
+/// It is called at most once each time the shard parks. The simulator's implementation does nothing, because the
+/// simulator polls `Shard::is_ready` instead.
 pub trait RemoteWake: Send + Sync {
     fn wake(&self);
-    /// The io_uring to which a message can be sent instead.
+    /// Returns the descriptor of an io_uring that can be woken with `IORING_OP_MSG_RING` instead.
     fn ring(&self) -> Option<i32> {
         None
     }

@@ -1,12 +1,14 @@
-//! The one scheduler: tasks, timers and operations of one shard, over any `Driver`.
+//! The single-threaded executor that runs a shard's tasks, timers and I/O operations on any `Driver`.
 //!
-//! Path: `shard` drives it in rounds: completions, due timers, then tasks up to a bound. A task reaches it through the
-//! thread-local current shard, which is set only during a round, so that several shards can take turns in one thread.
+//! `shard` drives the executor in ticks. Each tick processes completions, fires expired timers and then runs a bounded
+//! number of tasks. Tasks reach the executor through a thread-local that is set only during a tick, so the simulator
+//! can interleave several shards on one thread.
 //!
-//! Invariant: a shard waits only after it has said that it sleeps and then found its remote queue empty; who puts a task
-//! there looks at that mark afterwards. So no wake-up is lost.
-//! Invariant: futures are dropped on the shard's own thread only.
-//! Invariant: no borrow of a field is held while a task, a waker or a destructor of a future runs.
+//! # Invariants
+//! - No wakeup is lost. A shard parks only after it has set its `sleeping` flag and then found its remote queue empty,
+//!   and a remote waker checks that flag after it has pushed to the queue.
+//! - Futures are dropped only on the shard's own thread.
+//! - No `RefCell` borrow is held while a task, a waker or a future's destructor runs.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -32,7 +34,7 @@ thread_local! {
 
 static NEXT_CORE: AtomicU64 = AtomicU64::new(1);
 
-/// The state of one shard.
+/// The executor state of one shard.
 pub(crate) struct Core {
     id: u64,
     pub(crate) name: String,
@@ -40,27 +42,27 @@ pub(crate) struct Core {
     driver: RefCell<Box<dyn Driver>>,
     pub(crate) operations: RefCell<Slots<OpState>>,
     ready: RefCell<Ready>,
-    /// Tasks that give way: one of them goes on in each round.
+    /// Tasks suspended in `yield_to_io`. One of them resumes per tick.
     pub(crate) giving_way: RefCell<VecDeque<Waker>>,
     timers: RefCell<BTreeMap<(Moment, u64), Waker>>,
     next_timer: Cell<u64>,
-    /// Time spent in waiting.
+    /// Total time spent parked in the driver.
     pub(crate) idle: Cell<Duration>,
-    /// Numbers whose last handle is gone, until the end of the round.
+    /// Handle numbers to close at the end of the tick, because their last `Handle` was dropped.
     closing: RefCell<Vec<u64>>,
-    /// Shards to wake at the end of the round.
+    /// Shards to wake at the end of the tick.
     wakes: RefCell<Vec<Arc<Remote>>>,
-    /// A waker of every task whose future lives, so that the end of the shard can drop them all.
+    /// One waker per live task, which lets shutdown schedule and drop every task.
     tasks: RefCell<BTreeMap<u64, Waker>>,
     next_task: Cell<u64>,
     completions: Cell<Vec<Completion>>,
     pub(crate) read_arena: Arena,
 }
 
-/// The part of a shard that other threads touch.
+/// The part of a shard's executor that is shared with other threads.
 pub(crate) struct Remote {
     queue: Mutex<VecDeque<(Class, Runnable)>>,
-    /// Set after a push to `queue`, cleared before it is emptied.
+    /// Set after each push to `queue` and cleared before `queue` is drained.
     filled: AtomicBool,
     sleeping: AtomicBool,
     wake: Arc<dyn RemoteWake>,
@@ -70,7 +72,7 @@ pub(crate) struct Remote {
 struct Ready {
     foreground: VecDeque<Runnable>,
     background: VecDeque<Runnable>,
-    /// Foreground tasks since the last background task.
+    /// The number of foreground tasks run since the last background task.
     streak: usize,
 }
 
@@ -100,13 +102,13 @@ impl Ready {
 
 impl Remote {
     fn locked(&self) -> MutexGuard<'_, VecDeque<(Class, Runnable)>> {
-        // No code that can panic runs under this lock.
+        // Nothing that can panic runs under this lock, so poisoning is ignored.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes a task ready, from whatever thread.
+    /// Schedules a task on this shard. It may be called from any thread.
     pub(crate) fn schedule(self: &Arc<Self>, class: Class, runnable: Runnable) {
-        // A thread that is just ending has no current shard any more.
+        // The thread-local is no longer accessible while a thread is exiting.
         let current = CURRENT.try_with(|current| current.borrow().clone()).ok().flatten();
         match current {
             Some(core) if Arc::ptr_eq(&core.remote, self) => core.ready.borrow_mut().push(class, runnable),
@@ -128,16 +130,16 @@ impl Remote {
     }
 }
 
-/// The shard whose round this thread is in.
+/// Returns the executor of the shard that is running on this thread. Panics outside a shard.
 pub(crate) fn current() -> Rc<Core> {
-    try_current().expect("this call is made by a task of a shard")
+    try_current().expect("must be called from a task running on a shard")
 }
 
 pub(crate) fn try_current() -> Option<Rc<Core>> {
     CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
 }
 
-/// Makes a shard the current one until it is dropped.
+/// Makes a shard the current one and restores the previous one when dropped.
 pub(crate) struct Entered {
     before: Option<Rc<Core>>,
 }
@@ -145,7 +147,7 @@ pub(crate) struct Entered {
 impl Drop for Entered {
     fn drop(&mut self) {
         let before = self.before.take();
-        // Dropped outside of the borrow: it may be the last owner.
+        // The replaced `Rc` may be the last owner, so it is dropped after the borrow has ended.
         let _left = CURRENT.try_with(|current| current.replace(before));
     }
 }
@@ -198,9 +200,9 @@ impl Core {
         self.driver.borrow().now()
     }
 
-    // ---- one round ----
+    // Event loop.
 
-    /// Takes completions and due timers; waits for them when `wait` allows.
+    /// Processes I/O completions and expired timers, blocking as long as `wait` allows.
     pub(crate) fn take_events(&self, wait: Wait) {
         let mut completions = self.completions.take();
         self.flush();
@@ -217,7 +219,7 @@ impl Core {
         self.fire_timers();
     }
 
-    /// Runs ready tasks, then one that gave way: its operation reaches the system behind theirs.
+    /// Runs ready tasks and then resumes one task from `yield_to_io`, so that its I/O is submitted after theirs.
     pub(crate) fn run_tasks(&self) {
         self.run_ready();
         let next = self.giving_way.borrow_mut().pop_front();
@@ -227,7 +229,7 @@ impl Core {
         }
     }
 
-    /// Runs tasks until none is ready, or up to the bound of a run.
+    /// Runs tasks until none is ready or the task or time budget is exhausted.
     fn run_ready(&self) {
         self.take_remote();
         let begun = self.now();
@@ -241,7 +243,7 @@ impl Core {
         self.flush();
     }
 
-    /// How long the next `take_events` may wait; says that this shard sleeps when it is more than not at all.
+    /// Returns how long the next `poll_events` may block, and sets the `sleeping` flag if it may block at all.
     pub(crate) fn wait_allowed(&self) -> Wait {
         if self.is_ready() {
             return Wait::No;
@@ -277,7 +279,7 @@ impl Core {
         }
     }
 
-    /// Hands handles to close and shards to wake to the driver.
+    /// Submits deferred closes and cross-shard wakeups to the driver.
     pub(crate) fn flush(&self) {
         loop {
             let closing = self.closing.take();
@@ -293,9 +295,9 @@ impl Core {
         }
     }
 
-    // ---- operations ----
+    // I/O operations.
 
-    /// Begins an operation whose outcome nobody waits for.
+    /// Starts an operation whose outcome is discarded.
     pub(crate) fn push_unattended(&self, op: Op) {
         let id = self.operations.borrow_mut().insert(OpState::Abandoned);
         self.driver.borrow_mut().push(id, op);
@@ -305,13 +307,13 @@ impl Core {
         let Completion { id, outcome } = completion;
         let waker = {
             let mut operations = self.operations.borrow_mut();
-            let state = operations.get_mut(id).expect("a completion comes once, for an operation in flight");
+            let state = operations.get_mut(id).expect("completion must belong to an in-flight operation");
             match std::mem::replace(state, OpState::Abandoned) {
                 OpState::Waiting(waker) => {
                     *state = OpState::Done(outcome);
                     waker
                 }
-                OpState::Done(_) => unreachable!("a completion comes once"),
+                OpState::Done(_) => unreachable!("operation completed twice"),
                 OpState::Abandoned => {
                     operations.remove(id);
                     drop(operations);
@@ -325,7 +327,7 @@ impl Core {
         }
     }
 
-    /// Gives up an outcome that nobody takes: what it opened is closed.
+    /// Discards an unclaimed outcome and closes any handle that it opened.
     pub(crate) fn dispose(&self, outcome: Outcome) {
         match outcome {
             Outcome::Opened(Ok(number)) | Outcome::Fs(Ok(FsAnswer::Locked(number))) => self.close_later(number),
@@ -342,13 +344,13 @@ impl Core {
         self.driver.borrow_mut().cancel(id);
     }
 
-    // ---- timers ----
+    // Timers.
 
     pub(crate) fn next_timer(&self) -> Option<Moment> {
         self.timers.borrow().first_key_value().map(|((moment, _), _)| *moment)
     }
 
-    /// The number that, with its deadline, names a timer of this shard.
+    /// Registers a timer and returns a sequence number. The deadline and the number together identify the timer.
     pub(crate) fn add_timer(&self, deadline: Moment, waker: Waker) -> u64 {
         let number = self.next_timer.get();
         self.next_timer.set(number + 1);
@@ -384,7 +386,7 @@ impl Core {
         }
     }
 
-    // ---- the lives of tasks ----
+    // Task lifecycle.
 
     pub(crate) fn next_task(&self) -> u64 {
         let number = self.next_task.get();
@@ -401,7 +403,7 @@ impl Core {
         drop(waker);
     }
 
-    /// Drops every task, then waits until the driver has given all memory back.
+    /// Drops every task, then waits until the driver has released all memory.
     pub(crate) fn stop(self: &Rc<Self>) {
         let _entered = self.enter();
         while !self.tasks.borrow().is_empty() {
@@ -410,7 +412,7 @@ impl Core {
             self.take_remote();
             let ready = self.ready.take();
             if ready.is_empty() {
-                // Another thread has marked the last tasks as scheduled and is about to put them into the queue.
+                // Another thread has marked the remaining tasks as scheduled but has not queued them yet.
                 std::thread::yield_now();
             }
             // Dropping a runnable drops its future.

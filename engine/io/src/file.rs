@@ -1,9 +1,8 @@
-//! Files: block-aligned writes of chunk memory, reads of any range.
+//! Asynchronous files with block-aligned writes from chunk memory and reads of arbitrary ranges.
 //!
-//! Path: from the segment of a partition to the driver and back.
-//!
-//! Invariant: of one `File` (and its clones) at most one write in flight covers a given 4 KiB block; two could reach the disk in
-//! the wrong order, and the older would win. A dropped write counts until its completion.
+//! At most one in-flight write per [`File`] (including its clones) may cover a given 4 KiB block. Overlapping writes
+//! could reach the disk out of order and leave the older data in place. A write whose future was dropped remains in
+//! flight until it completes.
 
 use std::cell::RefCell;
 use std::io;
@@ -21,15 +20,18 @@ use crate::operation::begin;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OpenOptions {
-    /// Make it when it is not there (implies `write`). Its name is durable after a `fs::sync_dir` of its folder.
+    /// Creates the file if it does not exist, and implies `write`. The directory entry is durable only after
+    /// `fs::sync_dir` on the parent.
     pub create: bool,
-    /// Past the page cache (O_DIRECT).
+    /// Bypasses the page cache (`O_DIRECT`).
     pub direct: bool,
-    /// Reading is always allowed.
+    /// Opens the file for writing. Files are always readable.
     pub write: bool,
 }
 
-/// An open file of this shard. Clones are the same file; it is closed when the last one and all operations are gone.
+/// An open file that belongs to the current shard.
+///
+/// Clones share one descriptor, which is closed after the last clone is dropped and all operations have completed.
 #[derive(Clone, Debug)]
 pub struct File {
     handle: Handle,
@@ -42,35 +44,52 @@ const _: () = assert!(BLOCK == 4096);
 fn done(outcome: Outcome) -> io::Result<()> {
     match outcome {
         Outcome::Done(result) => result,
-        _ => unreachable!("this operation gives Done"),
+        _ => unreachable!("operation must complete with Outcome::Done"),
     }
 }
 
 impl File {
+    /// Opens the file at `path`.
+    ///
+    /// # Errors
+    /// Returns the OS error, or `IsADirectory` if `path` is a directory.
     pub async fn open(path: &Path, options: OpenOptions) -> io::Result<File> {
         match begin(Op::Open { path: path.to_owned(), options }).await {
             Outcome::Opened(number) => {
                 Ok(File { handle: Handle::new(number?, &current()), writes: Rc::new(RefCell::new(Vec::new())) })
             }
-            _ => unreachable!("an open gives Opened"),
+            _ => unreachable!("open must complete with Outcome::Opened"),
         }
     }
 
-    /// Bytes.
+    /// Returns the file size in bytes.
+    ///
+    /// # Errors
+    /// Returns the OS error if the file's metadata cannot be read.
     pub async fn size(&self) -> io::Result<u64> {
         match begin(Op::Size { file: self.handle.clone() }).await {
             Outcome::Size(size) => size,
-            _ => unreachable!("a size gives Size"),
+            _ => unreachable!("size query must complete with Outcome::Size"),
         }
     }
 
-    /// Writes all of `blocks` at `position` (a multiple of `BLOCK`). After an error, and when dropped before its end, any part
-    /// may be written. Panics when another write in flight covers one of its blocks.
+    /// Writes all of `blocks` at `position`, which must be a multiple of `BLOCK`.
+    ///
+    /// If the write fails or the future is dropped, any subset of the data may have been written.
+    ///
+    /// # Errors
+    /// Returns the OS error, for example `ENOSPC` or `EIO`.
+    ///
+    /// # Panics
+    /// Panics if the range overlaps another in-flight write.
     pub async fn write_range(&self, blocks: BlockLease, position: u64) -> io::Result<()> {
-        assert!(position.is_multiple_of(BLOCK_U64), "a write begins at a block, not at {position}");
-        let len = u64::try_from(blocks.len()).expect("a length fits 64 bits");
-        assert!(len > 0 && len.is_multiple_of(BLOCK_U64), "a write has whole blocks, not {len} bytes");
-        let range = position..position.checked_add(len).expect("a file is shorter than 2^64 bytes");
+        assert!(position.is_multiple_of(BLOCK_U64), "write position {position} is not block-aligned");
+        let len = u64::try_from(blocks.len()).expect("length fits in u64");
+        assert!(
+            len > 0 && len.is_multiple_of(BLOCK_U64),
+            "write length {len} is not a positive multiple of the block size"
+        );
+        let range = position..position.checked_add(len).expect("file position overflowed u64");
         let in_flight = self.reserve(range);
         done(begin(Op::Write { file: self.handle.clone(), blocks, position, in_flight }).await)
     }
@@ -78,18 +97,21 @@ impl File {
     fn reserve(&self, range: Range<u64>) -> InFlight {
         let mut writes = self.writes.borrow_mut();
         let other = writes.iter().find(|other| other.start < range.end && range.start < other.end);
-        assert!(other.is_none(), "write of {range:?} while {other:?} is in flight");
+        assert!(other.is_none(), "write of {range:?} overlaps in-flight write of {other:?}");
         writes.push(range.clone());
         InFlight { ranges: Rc::clone(&self.writes), range }
     }
 
-    /// The bytes from `position` on, `len` of them or up to the end of the file.
+    /// Reads `len` bytes at `position`, or fewer if the file ends first.
+    ///
+    /// # Errors
+    /// Returns the OS error if the read fails.
     pub async fn read(&self, position: u64, len: usize) -> io::Result<Bytes> {
-        assert!(len <= READ_BYTES_MAX, "a read of {len} bytes is not cut into parts");
+        assert!(len <= READ_BYTES_MAX, "read of {len} bytes exceeds READ_BYTES_MAX");
         if len == 0 {
             return Ok(Bytes::new());
         }
-        let skip = usize::try_from(position % BLOCK_U64).expect("below 4096");
+        let skip = usize::try_from(position % BLOCK_U64).expect("offset within a block fits in usize");
         let cover = (skip + len).next_multiple_of(BLOCK);
         let buffer = ReadBuffer::new(&current().read_arena, cover);
         let start = position - position % BLOCK_U64;
@@ -99,28 +121,42 @@ impl File {
                 let end = bytes.len().min(skip + len);
                 Ok(if end <= skip { Bytes::new() } else { bytes.slice(skip..end) })
             }
-            _ => unreachable!("a read gives Read"),
+            _ => unreachable!("read must complete with Outcome::Read"),
         }
     }
 
-    /// What was written before is on stable storage when this returns. An error is final for the folder (R6).
+    /// Makes all previously completed writes durable.
+    ///
+    /// # Errors
+    /// Returns the OS error. The unsynced data may be lost, so the caller must treat the log directory as failed
+    /// instead of retrying (R6).
     pub async fn sync(&self) -> io::Result<()> {
         done(begin(Op::Sync { file: self.handle.clone() }).await)
     }
 
-    /// Cuts or extends (with zeros) to `len` bytes.
+    /// Truncates the file to `len` bytes, or extends it with zeros.
+    ///
+    /// # Errors
+    /// Returns the OS error if the file cannot be resized.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
         let beyond = self.writes.borrow().iter().find(|write| write.end > len).cloned();
         assert!(beyond.is_none(), "truncation to {len} while a write of {beyond:?} is in flight");
         done(begin(Op::Truncate { file: self.handle.clone(), len }).await)
     }
 
-    /// Reserves space up to `len`; the size stays.
+    /// Preallocates disk space up to `len` without changing the file size.
+    ///
+    /// # Errors
+    /// Returns the OS error, for example `ENOSPC`.
     pub async fn allocate(&self, len: u64) -> io::Result<()> {
         done(begin(Op::Allocate { file: self.handle.clone(), len }).await)
     }
 
-    /// Closes it and says how that went, if this is the last clone and nothing is in flight; else it is closed with them.
+    /// Closes the file now if this is the last clone and no operation is in flight. Otherwise the file is closed when
+    /// the last reference is dropped.
+    ///
+    /// # Errors
+    /// Returns the OS error of an immediate close.
     pub async fn close(self) -> io::Result<()> {
         match self.handle.into_number() {
             Some(number) => done(begin(Op::Close { number }).await),

@@ -1,6 +1,6 @@
-//! Names in the file system: small files replaced as a whole, folders listed and synced, locks.
+//! Path-based file system operations: atomic replacement of small files, directory listing and syncing, and locks.
 //!
-//! Cost: each call goes to a helper thread. None of them is on the path of a batch.
+//! Every call runs on the blocking pool, so none of them belongs on the data path.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,18 +9,19 @@ use crate::driver::{FsAnswer, FsCall, Handle, Op, Outcome};
 use crate::executor::current;
 use crate::operation::begin;
 
-/// What [`replace_file`] puts behind a name until the file is whole. What a start finds with it is left over.
+/// The suffix of the temporary file that [`replace_file`] writes. A file with this suffix at startup is left over from
+/// a crash.
 pub const NEW_ENDING: &str = ".new";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DirEntry {
     pub name: String,
     pub is_dir: bool,
-    /// Bytes of a file, 0 for a folder.
+    /// The file size in bytes, or 0 for a directory.
     pub len: u64,
 }
 
-/// A folder belongs to this process until it is dropped.
+/// An exclusive lock on a directory, released when dropped.
 pub struct FolderLock {
     _handle: Handle,
 }
@@ -28,77 +29,113 @@ pub struct FolderLock {
 async fn call(call: FsCall) -> io::Result<FsAnswer> {
     match begin(Op::Fs(call)).await {
         Outcome::Fs(answer) => answer,
-        _ => unreachable!("a call on names gives Fs"),
+        _ => unreachable!("file system call must complete with Outcome::Fs"),
     }
 }
 
 async fn done(wanted: FsCall) -> io::Result<()> {
     match call(wanted).await? {
         FsAnswer::Done => Ok(()),
-        other => unreachable!("this call answers Done, not {other:?}"),
+        other => unreachable!("expected Done, got {other:?}"),
     }
 }
 
+/// Reads a whole file into memory.
+///
+/// # Errors
+/// Returns the OS error, for example `NotFound`.
 pub async fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     match call(FsCall::ReadFile(path.to_owned())).await? {
         FsAnswer::Content(content) => Ok(content),
-        other => unreachable!("a read answers Content, not {other:?}"),
+        other => unreachable!("expected Content, got {other:?}"),
     }
 }
 
-/// All or nothing, and durable when it returns: writes `<name>.new`, syncs it, renames it, syncs the folder.
+/// Replaces a file atomically and durably: writes `<name>.new`, syncs it, renames it and syncs the directory.
+///
+/// # Errors
+/// Returns the OS error of the step that failed. The file then has either its old or its new content.
 pub async fn replace_file(path: &Path, content: Vec<u8>) -> io::Result<()> {
     done(FsCall::ReplaceFile(path.to_owned(), content)).await
 }
 
-/// Where [`replace_file`] writes.
+/// Returns the path of the temporary file that [`replace_file`] writes.
 pub(crate) fn new_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(NEW_ENDING);
     PathBuf::from(name)
 }
 
-/// Replaces `to`. Durable after `sync_dir` of both folders.
+/// Renames `from` to `to`, replacing `to` if it exists. The rename is durable after [`sync_dir`] on both parent
+/// directories.
+///
+/// # Errors
+/// Returns the OS error, as [`std::fs::rename`] does.
 pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
     done(FsCall::Rename { from: from.to_owned(), to: to.to_owned() }).await
 }
 
+/// Removes a file.
+///
+/// # Errors
+/// Returns the OS error, for example `NotFound`.
 pub async fn remove_file(path: &Path) -> io::Result<()> {
     done(FsCall::RemoveFile(path.to_owned())).await
 }
 
+/// Removes a directory and its contents.
+///
+/// # Errors
+/// Returns the OS error. Some entries may already have been removed.
 pub async fn remove_dir_all(path: &Path) -> io::Result<()> {
     done(FsCall::RemoveDirAll(path.to_owned())).await
 }
 
+/// Creates a directory and any missing parents.
+///
+/// # Errors
+/// Returns the OS error, as [`std::fs::create_dir_all`] does.
 pub async fn create_dir_all(path: &Path) -> io::Result<()> {
     done(FsCall::CreateDirAll(path.to_owned())).await
 }
 
-/// Sorted by name. Names that are not UTF-8 are an error.
+/// Lists a directory, sorted by name.
+///
+/// # Errors
+/// Returns the OS error, or `InvalidData` if a name is not UTF-8.
 pub async fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
     match call(FsCall::ListDir(path.to_owned())).await? {
         FsAnswer::Entries(entries) => Ok(entries),
-        other => unreachable!("a list answers Entries, not {other:?}"),
+        other => unreachable!("expected Entries, got {other:?}"),
     }
 }
 
-/// The names in the folder are on stable storage when it returns.
+/// Makes the directory's entries durable.
+///
+/// # Errors
+/// Returns the OS error if the directory cannot be opened or synced.
 pub async fn sync_dir(path: &Path) -> io::Result<()> {
     done(FsCall::SyncDir(path.to_owned())).await
 }
 
+/// Returns whether `path` exists.
+///
+/// # Errors
+/// Returns the OS error if existence cannot be determined.
 pub async fn exists(path: &Path) -> io::Result<bool> {
     match call(FsCall::Exists(path.to_owned())).await? {
         FsAnswer::Exists(exists) => Ok(exists),
-        other => unreachable!("a question answers Exists, not {other:?}"),
+        other => unreachable!("expected Exists, got {other:?}"),
     }
 }
 
-/// Takes the folder (its file `.lock`) for this process. Error kind `WouldBlock` when another one has it.
+/// Locks a directory for this process by locking its `.lock` file.
+///
+/// # Errors
+/// Returns `WouldBlock` if the lock is already held, or the OS error if the lock file cannot be opened.
 pub async fn lock(folder: &Path) -> io::Result<FolderLock> {
     match call(FsCall::Lock(folder.to_owned())).await? {
         FsAnswer::Locked(number) => Ok(FolderLock { _handle: Handle::new(number, &current()) }),
-        other => unreachable!("a lock answers Locked, not {other:?}"),
+        other => unreachable!("expected Locked, got {other:?}"),
     }
 }

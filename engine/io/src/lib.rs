@@ -1,10 +1,16 @@
-//! The ground all of Sakia stands on: tasks, time, chance, memory, files, sockets and shards.
+//! Sakia's thread-per-core async runtime: tasks, timers, randomness, buffers, files and sockets.
 //!
-//! Reading order: `driver` (the seam), `executor` (the one scheduler), `memory` (chunks and leases), `file`, `net`, `fs`,
-//! `mailbox`/`oneshot`/`signal` (between shards and threads), `shard`, then the two drivers `uring` and `sim`.
+//! A *shard* is one single-threaded executor on top of one driver. The modules fit together as follows:
 //!
-//! Invariant: above this crate nothing reads a clock, draws a number or touches disk or network by itself, so a seed replays
-//! a run. `unsafe` is allowed in `memory` and in `uring/ring` only.
+//! - [`driver`] defines the interface to the environment. `uring` implements it for production and [`sim`] for
+//!   deterministic simulation.
+//! - `executor` schedules tasks, timers and I/O operations on either driver, and `shard` runs the executor.
+//! - `memory` provides aligned chunks and zero-copy leases.
+//! - `file`, `net` and [`fs`] provide completion-based I/O with owned buffers.
+//! - `mailbox`, `oneshot` and `signal` communicate between shards and threads.
+//!
+//! Code above this crate never reads a clock, generates random numbers or accesses the disk or network directly. A
+//! simulation can therefore be replayed from its seed. `unsafe` is allowed only in `memory` and `uring::ring`.
 
 mod blocking;
 pub mod driver;

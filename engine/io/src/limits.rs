@@ -1,43 +1,44 @@
-//! Every bound of this crate, with its reason and what happens at the bound. Pure.
+//! The runtime's limits, and what happens when each is reached.
 
 use std::time::Duration;
 
-/// Tasks run between two looks at the driver. At the bound: completions and timers are taken first, then it goes on.
+/// The maximum number of tasks run before the executor polls for completions and timers again.
 pub const RUN_TASKS_MAX: usize = 128;
-/// Time of one such run, looked at after every `RUN_CLOCK_EVERY` tasks, so that a timer beside busy tasks is not late by more.
+/// The time budget for running tasks between two polls, checked every `RUN_CLOCK_CHECK_INTERVAL` tasks. It bounds how
+/// long busy tasks can delay a timer.
 pub const RUN_TIME_MAX: Duration = Duration::from_micros(500);
 pub const RUN_CLOCK_EVERY: usize = 16;
-/// With both classes ready, one background task follows this many foreground tasks.
+/// When both priorities have ready tasks, one background task runs after this many foreground tasks.
 pub const FOREGROUND_PER_BACKGROUND: usize = 8;
 
-/// Time slice of threads for bulk work: well above the 0.7 to 3 ms of others, which therefore go first. Where all processors are busy it is
-/// about how long such a thread waits for its turn.
+/// The scheduler time slice of bulk threads. It is well above the default of 0.7 to 3 ms, so other threads run first.
+/// When all CPUs are busy, a bulk thread waits about this long to be scheduled.
 pub const BULK_SLICE: Duration = Duration::from_millis(10);
 
-/// Entries of the submission ring. At the bound: what is queued is submitted first.
+/// The size of the io_uring submission queue. When it is full, queued entries are submitted before more are added.
 pub const RING_ENTRIES: u32 = 1024;
-/// Entries of the completion ring. At the bound the kernel keeps the rest until the next look.
+/// The size of the io_uring completion queue. The kernel buffers any overflow until the next poll.
 pub const RING_COMPLETIONS: u32 = 8192;
-/// Parts in one vectored send (IOV_MAX). At the bound: the rest follows in the next call.
+/// The maximum number of buffers in one vectored send (`IOV_MAX`). The remainder is sent by the next call.
 pub const SEND_PARTS_MAX: usize = 1024;
-/// Connections not yet accepted. At the bound the kernel makes clients wait.
+/// The `listen` backlog. When it is full, the kernel delays new connections.
 pub const LISTEN_BACKLOG: i32 = 1024;
-/// Pause of accepting when the process has no file descriptor left. Clients wait in the backlog meanwhile.
+/// How long to back off from accepting when the process is out of file descriptors. Clients wait in the backlog.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Threads for blocking calls, shared by all shards, and as many for questions for addresses. At the bound: calls queue; each holds
-/// a task, so the queue is bounded by tasks.
+/// The size of the process-wide blocking pool, and of the separate DNS resolver pool. Calls queue when all threads are
+/// busy. Each call belongs to a task, so the number of tasks bounds the queue.
 pub const BLOCKING_THREADS: usize = 4;
 
-/// Memory for disk reads of one shard that comes from its own arena. Beyond it each read has memory of its own.
+/// The size of each shard's arena for disk reads. When it is exhausted, each read allocates its own buffer.
 pub const READ_ARENA_BYTES: usize = 32 << 20;
-/// Such memory from this size on is a mapping: it returns to the system at once. Below it there could be more of them than
-/// mappings that a process may have (vm.max_map_count); they come from the heap.
+/// Read buffers outside the arena use `mmap` from this size up, so that freeing them returns the memory to the OS.
+/// Smaller buffers use the heap, because their number could exceed `vm.max_map_count`.
 pub const MAPPED_BYTES_MIN: usize = 256 << 10;
-/// The longest read with one operation. Longer ones are cut by the caller (asserted).
+/// The maximum length of one read. Callers must split longer reads.
 pub const READ_BYTES_MAX: usize = 1 << 30;
-/// Free 2 MiB regions that an arena keeps. At the bound a region goes back to the system.
+/// The number of free 2 MiB regions that an arena caches. Further regions are returned to the OS.
 pub const FREE_REGIONS_MAX: usize = 8;
 
-/// Open files a broker needs at least: connections, segments and their indexes. Below it the broker does not start.
+/// The minimum open-file limit for a broker's connections, segments and indexes. The broker does not start with less.
 pub const OPEN_FILES_MIN: u64 = 4096;

@@ -1,9 +1,10 @@
-//! The way between shards and threads: a bounded queue with many senders and one receiver.
+//! A bounded multi-producer, single-consumer channel between shards and threads.
 //!
-//! Invariant: at most `bound` values wait. At the bound `try_send` refuses and `send` waits, first come, first served among
-//! the waiting.
-//! Invariant: the receiver is woken only when it waits, so a burst costs one wake-up; none by what is left with `try_leave`.
-//! Cost: one lock per call, two when it waits; no allocation once the queue has grown.
+//! When the mailbox is full, `try_send` fails and `send` waits. Waiting senders are served in FIFO order. The receiver
+//! is woken only if it is waiting, so a burst of messages costs one wakeup, and `try_send_without_wake` costs none.
+//!
+//! Each call takes the lock once, or twice if it waits. Nothing is allocated once the queue has grown to its working
+//! size.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -18,15 +19,15 @@ pub struct Receiver<T>(Arc<Shared<T>>);
 pub enum TrySendError<T> {
     #[error("the mailbox is full")]
     Full(T),
-    #[error("the receiver of the mailbox is gone")]
+    #[error("the mailbox is closed")]
     Closed(T),
 }
 
 #[derive(PartialEq, Eq, thiserror::Error)]
-#[error("the receiver of the mailbox is gone")]
+#[error("the mailbox is closed")]
 pub struct Closed<T>(pub T);
 
-// Messages need not be printable.
+// These implementations are manual so that `T` does not need to implement `Debug`.
 impl<T> fmt::Debug for TrySendError<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -54,7 +55,7 @@ impl<T> fmt::Debug for Receiver<T> {
     }
 }
 
-/// Whether a receiver that waits is woken.
+/// Whether a send wakes a waiting receiver.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rouse {
     Yes,
@@ -69,16 +70,19 @@ struct Shared<T> {
 struct State<T> {
     values: VecDeque<T>,
     receiver: Option<Waker>,
-    /// Senders that wait for room, by ticket.
+    /// Senders that are waiting for capacity, in FIFO order, each with its ticket.
     waiting: VecDeque<(u64, Waker)>,
     next_ticket: u64,
     senders: usize,
     receiver_gone: bool,
 }
 
-/// Panics when `bound` is zero.
+/// Creates a mailbox that holds up to `capacity` values.
+///
+/// # Panics
+/// Panics if `capacity` is zero.
 pub fn mailbox<T: Send>(bound: usize) -> (Sender<T>, Receiver<T>) {
-    assert!(bound > 0, "a mailbox without room delivers nothing");
+    assert!(bound > 0, "mailbox capacity must be greater than zero");
     let state = State {
         values: VecDeque::new(),
         receiver: None,
@@ -93,11 +97,11 @@ pub fn mailbox<T: Send>(bound: usize) -> (Sender<T>, Receiver<T>) {
 
 impl<T> Shared<T> {
     fn locked(&self) -> MutexGuard<'_, State<T>> {
-        // No code of a caller runs under this lock.
+        // No caller code runs under this lock, so poisoning is ignored.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Wakes the sender that waits longest if there is room for it.
+    /// Wakes the longest-waiting sender if there is spare capacity.
     fn wake_sender(&self) {
         let woken = {
             let mut state = self.locked();
@@ -110,7 +114,7 @@ impl<T> Shared<T> {
 
     fn put(&self, mut state: MutexGuard<'_, State<T>>, value: T, rouse: Rouse) {
         state.values.push_back(value);
-        assert!(state.values.len() <= self.bound, "a mailbox keeps its bound");
+        assert!(state.values.len() <= self.bound, "mailbox exceeded its capacity");
         let receiver = if rouse == Rouse::Yes { state.receiver.take() } else { None };
         drop(state);
         if let Some(receiver) = receiver {
@@ -120,12 +124,20 @@ impl<T> Shared<T> {
 }
 
 impl<T: Send> Sender<T> {
+    /// Sends a value without waiting.
+    ///
+    /// # Errors
+    /// Returns the value if the mailbox is full or the receiver was dropped.
     pub fn try_send(&self, value: T) -> Result<(), TrySendError<T>> {
         self.try_put(value, Rouse::Yes)
     }
 
-    /// Leaves a value without waking the receiver, who finds it with the next one that is sent, or when it looks of itself: for those who
-    /// know that it soon will. A wake-up of another thread costs more than most messages.
+    /// Enqueues a value without waking the receiver, which sees it after the next wakeup or on its next poll.
+    ///
+    /// Use this when the receiver is known to poll soon. Waking another thread costs more than handling most messages.
+    ///
+    /// # Errors
+    /// Returns the value if the mailbox is full or the receiver was dropped.
     pub fn try_leave(&self, value: T) -> Result<(), TrySendError<T>> {
         self.try_put(value, Rouse::No)
     }
@@ -142,7 +154,7 @@ impl<T: Send> Sender<T> {
         Ok(())
     }
 
-    /// Wakes the receiver if it waits: it looks for what was left.
+    /// Wakes the receiver if it is waiting, so that it sees values from `try_send_without_wake`.
     pub fn rouse(&self) {
         let receiver = self.0.locked().receiver.take();
         if let Some(receiver) = receiver {
@@ -150,13 +162,16 @@ impl<T: Send> Sender<T> {
         }
     }
 
-    /// Waits for room. When dropped before its end, the value was not sent.
+    /// Sends a value, waiting for capacity. If the future is dropped before it completes, the value is not sent.
+    ///
+    /// # Errors
+    /// Returns the value if the receiver was dropped.
     pub async fn send(&self, value: T) -> Result<(), Closed<T>> {
         let mut sending = Sending { shared: &self.0, value: Some(value), ticket: None };
         poll_fn(|cx| sending.poll(cx)).await
     }
 
-    /// Values that wait.
+    /// Returns the number of queued values.
     pub fn len(&self) -> usize {
         self.0.locked().values.len()
     }
@@ -186,7 +201,7 @@ impl<T> Drop for Sender<T> {
     }
 }
 
-/// One `send` under way.
+/// The state of a pending `send`.
 struct Sending<'a, T> {
     shared: &'a Shared<T>,
     value: Option<T>,
@@ -198,16 +213,17 @@ impl<T> Sending<'_, T> {
         let mut state = self.shared.locked();
         if state.receiver_gone {
             self.ticket = None;
-            return Poll::Ready(Err(Closed(self.value.take().expect("a send is not polled after its end"))));
+            return Poll::Ready(Err(Closed(self.value.take().expect("send polled after completion"))));
         }
-        // Woken: the ticket was taken off the list, so it is this one's turn. New: nobody waits before it.
+        // A sender may proceed if it was woken (its ticket has left the wait list), or if it is new and no other sender
+        // is waiting.
         let at = self.ticket.and_then(|ticket| state.waiting.iter().position(|(other, _)| *other == ticket));
         let is_turn = if self.ticket.is_some() { at.is_none() } else { state.waiting.is_empty() };
         if is_turn && state.values.len() < self.shared.bound {
             self.ticket = None;
-            let value = self.value.take().expect("a send is not polled after its end");
+            let value = self.value.take().expect("send polled after completion");
             self.shared.put(state, value, Rouse::Yes);
-            // More room may have come than this one was woken for.
+            // More than one slot may have been freed, so pass the wakeup on.
             self.shared.wake_sender();
             return Poll::Ready(Ok(()));
         }
@@ -229,22 +245,24 @@ impl<T> Drop for Sending<'_, T> {
     fn drop(&mut self) {
         let Some(ticket) = self.ticket else { return };
         self.shared.locked().waiting.retain(|(other, _)| *other != ticket);
-        // It may have been woken for room that it leaves to the next.
+        // This sender may have been woken for a slot that it will not use, so pass the wakeup on.
         self.shared.wake_sender();
     }
 }
 
 impl<T: Send> Receiver<T> {
-    /// `None`: empty, and all senders are gone. When dropped before its end, no value is lost.
+    /// Receives the next value, or `None` once the mailbox is empty and all senders were dropped. This method is cancel
+    /// safe.
     pub async fn recv(&mut self) -> Option<T> {
         let value = poll_fn(|cx| self.poll_with(cx, |values| values.pop_front())).await;
         self.0.wake_sender();
         value
     }
 
-    /// Appends at least one and at most `max` values; 0: empty, and all senders are gone.
+    /// Appends between 1 and `max` values to `into` and returns their count. Returns 0 once the mailbox is empty and
+    /// all senders were dropped.
     pub async fn recv_many(&mut self, into: &mut Vec<T>, max: usize) -> usize {
-        assert!(max > 0, "0 received values mean the end");
+        assert!(max > 0, "max must be greater than zero");
         let taken = poll_fn(|cx| {
             self.poll_with(cx, |values| {
                 let count = values.len().min(max);
@@ -253,7 +271,7 @@ impl<T: Send> Receiver<T> {
             })
         })
         .await;
-        // Each sender that was woken wakes the next one as long as there is room.
+        // One wakeup is enough, because each woken sender wakes the next while there is capacity.
         self.0.wake_sender();
         taken.unwrap_or(0)
     }
@@ -299,7 +317,7 @@ impl<T> Drop for Receiver<T> {
             state.receiver = None;
             (std::mem::take(&mut state.values), std::mem::take(&mut state.waiting))
         };
-        // Outside of the lock: a value may own the other end of something that wakes.
+        // Drop the values outside the lock, because a value's destructor may wake other tasks.
         drop(values);
         waiting.into_iter().for_each(|(_, waker)| waker.wake());
     }

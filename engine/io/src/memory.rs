@@ -1,16 +1,17 @@
-//! The memory of batches: 4 KiB-aligned chunks that are filled in place, and leases that let disk, sockets and other threads
-//! read them without a copy.
+//! Memory for record batches: 4 KiB-aligned, append-only chunks, and leases that share them without copying.
 //!
-//! Path: from a produce request (one copy into the tail chunk) to the disk (`BlockLease`), to followers, consumers and the
-//! object store (`Lease`).
+//! A produced batch is copied once, into the tail chunk. The disk then reads it through a [`BlockLease`], and
+//! followers, consumers and the object store read it through a [`Lease`].
 //!
-//! Invariant: bytes below `filled` never change. Only the one `ChunkWriter` writes, and only at `filled` and beyond.
-//! Invariant: from `filled` to the end of its block a chunk holds zeros, so what is written to disk is padded with zeros.
-//! Invariant: memory goes back to its arena when writer, leases and operations in flight are all gone, on whatever thread.
-//! Invariant: the kernel writes only into a `ReadBuffer`, which nobody else sees before the operation is over.
+//! A buddy allocator carves chunks from 2 MiB-aligned regions, backed by huge pages where available. Larger chunks get
+//! a dedicated region. This module and `uring/ring.rs` contain all of the crate's unsafe code.
 //!
-//! Memory is cut from 2 MiB-aligned regions (huge pages where the system gives them) by halving; larger chunks have a
-//! region of their own. This file and `uring/ring.rs` hold all unsafe code.
+//! # Invariants
+//! - Bytes below `filled` never change. Only the chunk's single [`ChunkWriter`] writes, and only at or above `filled`.
+//! - The bytes from `filled` to the end of its block are zero, so disk writes are zero-padded.
+//! - Memory returns to its arena, on any thread, once the writer, all leases and all in-flight operations have released
+//!   it.
+//! - The kernel writes only into a [`ReadBuffer`], which is not shared until the operation completes.
 #![expect(unsafe_code, reason = "chunks are read by the device and other threads while their tail grows")]
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
@@ -25,27 +26,28 @@ use bytes::Bytes;
 
 use crate::limits::{FREE_REGIONS_MAX, MAPPED_BYTES_MIN};
 
-/// The unit of direct I/O: alignment of positions, lengths and addresses.
+/// The block size for direct I/O. File positions, lengths and buffer addresses are aligned to it.
 pub const BLOCK: usize = 4096;
 
-/// Immutable bytes, lent to any thread. Over chunk memory it is `Bytes::from_owner`, so one type reaches socket, disk and bucket.
+/// Immutable bytes that any thread can share. A lease of chunk memory uses `Bytes::from_owner`, so sockets, disks and
+/// the object store all accept the same type.
 pub type Lease = Bytes;
 
 const REGION: usize = 2 << 20;
-/// Sizes are `BLOCK << order`, up to one region.
+/// The number of buddy size classes. Class `order` has size `BLOCK << order`, up to one region.
 const ORDERS: usize = 10;
 const _: () = assert!(BLOCK << (ORDERS - 1) == REGION);
 
-/// A budget of chunk memory. Clones share it.
+/// An allocator for chunk memory with a fixed budget. Clones share the budget.
 #[derive(Clone)]
 pub struct Arena(Arc<Pool>);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the memory budget of {budget} bytes is used up: {in_use} in use, {wanted} wanted")]
+#[error("memory budget of {budget} bytes exhausted: {in_use} in use, {requested} requested")]
 pub struct ArenaFull {
     pub budget: usize,
     pub in_use: usize,
-    pub wanted: usize,
+    pub requested: usize,
 }
 
 struct Pool {
@@ -55,56 +57,63 @@ struct Pool {
 
 struct PoolState {
     in_use: usize,
-    /// Free parts by order; addresses as numbers.
+    /// The addresses of free buddy blocks, by order.
     free: [BTreeSet<usize>; ORDERS],
-    /// Every mapping of this pool by address, with its length.
+    /// The address and length of every mapping that this pool owns.
     regions: BTreeMap<usize, usize>,
 }
 
 impl Arena {
-    /// The budget bounds what is handed out, rounded up to a power of two (above 2 MiB: to a multiple of it).
+    /// Creates an arena. Each allocation counts against the budget rounded up to a power of two, or to a multiple of 2
+    /// MiB if it is larger than that.
     pub fn new(budget_bytes: usize) -> Arena {
         let state = PoolState { in_use: 0, free: Default::default(), regions: BTreeMap::new() };
         Arena(Arc::new(Pool { budget: budget_bytes, state: Mutex::new(state) }))
     }
 
-    /// An empty chunk of `len` bytes, a multiple of `BLOCK`.
+    /// Allocates an empty chunk of `len` bytes, which must be a multiple of `BLOCK`.
+    ///
+    /// # Errors
+    /// [`ArenaFull`] if the allocation would exceed the budget.
     pub fn chunk(&self, len: usize) -> Result<ChunkWriter, ArenaFull> {
-        assert!(len > 0 && len.is_multiple_of(BLOCK), "a chunk has whole blocks, not {len} bytes");
+        assert!(
+            len > 0 && len.is_multiple_of(BLOCK),
+            "chunk length {len} is not a positive multiple of the block size"
+        );
         let memory = Memory::from_pool(&self.0, len)?;
         let chunk = Arc::new(Chunk { memory, filled: AtomicUsize::new(0) });
         Ok(ChunkWriter { chunk, zeroed: 0, local: PhantomData })
     }
 
-    /// Bytes handed out and not yet given back.
+    /// Returns the number of bytes currently allocated.
     pub fn in_use(&self) -> usize {
         self.0.locked().in_use
     }
 }
 
-/// What a chunk of `len` bytes costs of the budget.
+/// Returns how many bytes a chunk of `len` bytes counts against the budget.
 fn rounded(len: usize) -> usize {
     if len <= REGION { len.next_power_of_two().max(BLOCK) } else { len.next_multiple_of(REGION) }
 }
 
 fn order_of(len: usize) -> usize {
-    usize::try_from((len / BLOCK).trailing_zeros()).expect("at most 64")
+    usize::try_from((len / BLOCK).trailing_zeros()).expect("trailing zero count fits in usize")
 }
 
 impl Pool {
     fn locked(&self) -> MutexGuard<'_, PoolState> {
-        // An assertion that fails under this lock ends the process in any case.
+        // A failed assertion under this lock aborts the process, so poisoning is ignored.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn take(&self, len: usize) -> Result<NonNull<u8>, ArenaFull> {
         let mut state = self.locked();
         if len > self.budget.saturating_sub(state.in_use) {
-            return Err(ArenaFull { budget: self.budget, in_use: state.in_use, wanted: len });
+            return Err(ArenaFull { budget: self.budget, in_use: state.in_use, requested: len });
         }
         let address = if len > REGION { state.map(len) } else { state.split(order_of(len)) };
         state.in_use += len;
-        Ok(NonNull::new(std::ptr::with_exposed_provenance_mut(address)).expect("a mapping is not at address zero"))
+        Ok(NonNull::new(std::ptr::with_exposed_provenance_mut(address)).expect("mapping address is not null"))
     }
 
     fn give_back(&self, address: NonNull<u8>, len: usize) {
@@ -116,7 +125,7 @@ impl Pool {
 }
 
 impl PoolState {
-    /// Takes a free part of this order, halving a larger one when there is none.
+    /// Allocates a buddy block of this order, splitting a larger one if none is free.
     fn split(&mut self, order: usize) -> usize {
         if let Some(address) = self.free[order].pop_first() {
             return address;
@@ -129,16 +138,16 @@ impl PoolState {
         address
     }
 
-    /// Puts a part back, joined with its other half as far as that is free.
+    /// Frees a buddy block and coalesces it with its buddy for as long as the buddy is free.
     fn merge(&mut self, mut address: usize, mut order: usize) {
         while order < ORDERS - 1 && self.free[order].remove(&(address ^ (BLOCK << order))) {
             address &= !(BLOCK << order);
             order += 1;
         }
         let new = self.free[order].insert(address);
-        assert!(new, "memory is given back once");
+        assert!(new, "double free of arena memory");
         if self.free[ORDERS - 1].len() > FREE_REGIONS_MAX {
-            let spare = self.free[ORDERS - 1].pop_last().expect("there is more than the bound");
+            let spare = self.free[ORDERS - 1].pop_last().expect("free list is not empty");
             self.unmap(spare);
         }
     }
@@ -150,21 +159,21 @@ impl PoolState {
     }
 
     fn unmap(&mut self, address: usize) {
-        let len = self.regions.remove(&address).expect("a region is unmapped once");
+        let len = self.regions.remove(&address).expect("region was already unmapped");
         unmap(address, len);
     }
 }
 
 impl Drop for PoolState {
     fn drop(&mut self) {
-        assert_eq!(self.in_use, 0, "every part keeps its pool");
+        assert_eq!(self.in_use, 0, "pool dropped with live allocations");
         for (address, len) in std::mem::take(&mut self.regions) {
             unmap(address, len);
         }
     }
 }
 
-/// Maps `len` bytes (a multiple of `REGION`), aligned to `REGION`.
+/// Maps `len` bytes aligned to `REGION`. `len` must be a multiple of `REGION`.
 fn map_region(len: usize) -> usize {
     let whole = len + REGION;
     let begin = map(whole);
@@ -175,14 +184,14 @@ fn map_region(len: usize) -> usize {
     if begin + whole > address + len {
         unmap(address + len, begin + whole - (address + len));
     }
-    // Safety: the advice covers exactly the mapping made above. It may be refused; then pages are small.
+    // SAFETY: The range is exactly the mapping created above. If the call fails, the mapping just uses regular pages.
     unsafe { libc::madvise(std::ptr::with_exposed_provenance_mut(address), len, libc::MADV_HUGEPAGE) };
     address
 }
 
-/// Maps `len` bytes, aligned to a page.
+/// Maps `len` bytes of page-aligned anonymous memory.
 fn map(len: usize) -> usize {
-    // Safety: an anonymous mapping at an address the kernel chooses touches no memory of ours.
+    // SAFETY: An anonymous mapping at an address chosen by the kernel cannot alias existing memory.
     let mapped = unsafe {
         libc::mmap(
             std::ptr::null_mut(),
@@ -194,28 +203,28 @@ fn map(len: usize) -> usize {
         )
     };
     if mapped == libc::MAP_FAILED {
-        handle_alloc_error(Layout::from_size_align(len, BLOCK).expect("the layout of a mapping is valid"));
+        handle_alloc_error(Layout::from_size_align(len, BLOCK).expect("mapping layout is valid"));
     }
     mapped.expose_provenance()
 }
 
 fn unmap(address: usize, len: usize) {
-    // Safety: callers pass mappings (or cut-off ends of one) of this file that nothing points to any more.
+    // SAFETY: Callers pass a mapping created by this module, or a trimmed end of one, that is no longer referenced.
     let result = unsafe { libc::munmap(std::ptr::with_exposed_provenance_mut(address), len) };
-    assert_eq!(result, 0, "the mapping was made by this file");
+    assert_eq!(result, 0, "munmap failed");
 }
 
-/// Aligned memory, uninitialised. Who owns it decides who reads and writes.
+/// An aligned, uninitialized allocation. Its owner controls read and write access.
 struct Memory {
     address: NonNull<u8>,
-    /// Usable; a multiple of `BLOCK`.
+    /// The usable length, a multiple of `BLOCK`.
     len: usize,
     pool: Option<Arc<Pool>>,
 }
 
-// Safety: it is plain memory with one owner; the types around it (`Chunk`, `ReadBuffer`) say who touches which bytes.
+// SAFETY: This is plain memory with a single owner. The wrappers `Chunk` and `ReadBuffer` control access to its bytes.
 unsafe impl Send for Memory {}
-// Safety: as above; a shared `Memory` gives out only its address.
+// SAFETY: A shared `Memory` exposes only its address, and the wrappers control access through that address.
 unsafe impl Sync for Memory {}
 
 impl Memory {
@@ -224,23 +233,24 @@ impl Memory {
         Ok(Memory { address, len, pool: Some(Arc::clone(pool)) })
     }
 
-    /// Outside of any budget. Large memory has a mapping of its own, which goes back to the system with its owner: in the
-    /// heap a burst of large reads would stay for ever.
+    /// Allocates memory outside any budget. Large allocations use `mmap`, so that they return to the OS when dropped.
+    /// The heap would retain the memory of a burst of large reads indefinitely.
     fn unbudgeted(len: usize) -> Memory {
-        assert!(len > 0, "there is no empty memory");
+        assert!(len > 0, "allocation must not be empty");
         let address = if len >= MAPPED_BYTES_MIN {
-            NonNull::new(std::ptr::with_exposed_provenance_mut(map(len))).expect("a mapping is not at address zero")
+            NonNull::new(std::ptr::with_exposed_provenance_mut(map(len))).expect("mapping address is not null")
         } else {
-            let layout = Layout::from_size_align(len, BLOCK).expect("a length below the largest read");
-            // Safety: the length is not zero.
+            let layout = Layout::from_size_align(len, BLOCK).expect("read length is within layout limits");
+            // SAFETY: The layout has a non-zero size.
             NonNull::new(unsafe { alloc(layout) }).unwrap_or_else(|| handle_alloc_error(layout))
         };
         Memory { address, len, pool: None }
     }
 
-    /// Safety: the caller alone touches `range` while the pointer is used, and stays within it.
+    /// Returns a pointer to the start of `range`. To use it soundly, the caller must stay within `range` and prevent
+    /// conflicting access.
     fn at(&self, range: &Range<usize>) -> *mut u8 {
-        assert!(range.start <= range.end && range.end <= self.len, "{range:?} lies within {} bytes", self.len);
+        assert!(range.start <= range.end && range.end <= self.len, "{range:?} is out of bounds for {} bytes", self.len);
         self.address.as_ptr().wrapping_add(range.start)
     }
 }
@@ -251,8 +261,8 @@ impl Drop for Memory {
             Some(pool) => pool.give_back(self.address, rounded(self.len)),
             None if self.len >= MAPPED_BYTES_MIN => unmap(self.address.as_ptr().expose_provenance(), self.len),
             None => {
-                let layout = Layout::from_size_align(self.len, BLOCK).expect("the layout of its allocation");
-                // Safety: allocated in `unbudgeted` with this layout.
+                let layout = Layout::from_size_align(self.len, BLOCK).expect("layout was valid at allocation");
+                // SAFETY: `unbudgeted` allocated this memory with the same layout.
                 unsafe { dealloc(self.address.as_ptr(), layout) }
             }
         }
@@ -261,14 +271,15 @@ impl Drop for Memory {
 
 struct Chunk {
     memory: Memory,
-    /// Grows only. Stored with release by the writer; a lease was made below it on the writer's thread.
+    /// The number of bytes appended, which only grows. The writer stores it with `Release` ordering, and leases are
+    /// created below it on the writer's thread.
     filled: AtomicUsize,
 }
 
-/// The only appender of a chunk. It stays on its shard.
+/// The single writer of a chunk. It is `!Send`, so it stays on its shard.
 pub struct ChunkWriter {
     chunk: Arc<Chunk>,
-    /// Bytes from `filled` to here are zero; a multiple of `BLOCK`.
+    /// The bytes from `filled` up to this offset are zero. It is a multiple of `BLOCK`.
     zeroed: usize,
     local: PhantomData<*const ()>,
 }
@@ -286,12 +297,12 @@ impl ChunkWriter {
         self.capacity() - self.filled()
     }
 
-    /// Copies the bytes behind the filled ones and says where they are. `None`, and nothing appended, when they do not fit.
+    /// Appends `bytes` and returns their range in the chunk. If they do not fit, appends nothing and returns `None`.
     pub fn append(&mut self, bytes: &[u8]) -> Option<Range<usize>> {
         self.append_parts(&[bytes])
     }
 
-    /// As `append`, of several parts: all of them or none.
+    /// Like `append`, but appends either all of `parts` or none of them.
     pub fn append_parts(&mut self, parts: &[&[u8]]) -> Option<Range<usize>> {
         let len: usize = parts.iter().map(|part| part.len()).sum();
         if len > self.remaining() {
@@ -301,8 +312,8 @@ impl ChunkWriter {
         let mut end = start;
         for part in parts {
             let target = self.chunk.memory.at(&(end..end + part.len()));
-            // Safety: the range is in bounds and at or above `filled`, where nobody reads but the device (a block that it
-            // writes may be torn there; it is written again after this append).
+            // SAFETY: The range is in bounds and at or above `filled`, where only the device can be reading. An
+            // in-flight write may store a torn copy of these bytes, but the block is written again after this append.
             unsafe { std::ptr::copy_nonoverlapping(part.as_ptr(), target, part.len()) };
             end += part.len();
         }
@@ -315,13 +326,14 @@ impl ChunkWriter {
         let block_end = end.next_multiple_of(BLOCK);
         if block_end > self.zeroed {
             let target = self.chunk.memory.at(&(end..block_end));
-            // Safety: in bounds and above everything filled; no block lease covers it, since they end below `zeroed`.
+            // SAFETY: The range is in bounds and above all filled bytes. No block lease covers it, because block leases
+            // end at or below `zeroed`.
             unsafe { std::ptr::write_bytes(target, 0, block_end - end) };
             self.zeroed = block_end;
         }
     }
 
-    /// Lends filled bytes to anyone, for as long as they like.
+    /// Returns a zero-copy view of filled bytes. The lease keeps the chunk's memory alive.
     pub fn lease(&self, range: Range<usize>) -> Lease {
         assert!(range.start <= range.end && range.end <= self.filled(), "{range:?} is not filled yet");
         if range.is_empty() {
@@ -330,16 +342,16 @@ impl ChunkWriter {
         Bytes::from_owner(Filled { chunk: Arc::clone(&self.chunk), range })
     }
 
-    /// Lends the whole blocks around filled bytes to the disk. The last one is padded with zeros, or with what is appended
-    /// meanwhile.
+    /// Returns the whole blocks that cover `range`, for a disk write. The last block is padded with zeros, or with
+    /// bytes that are appended later.
     pub fn blocks(&self, range: Range<usize>) -> BlockLease {
         assert!(range.start < range.end && range.end <= self.filled(), "{range:?} is empty or not filled yet");
         let cover = range.start - range.start % BLOCK..range.end.next_multiple_of(BLOCK);
-        assert!(cover.end <= self.zeroed, "blocks that are lent are padded");
+        assert!(cover.end <= self.zeroed, "leased blocks must be zero-padded");
         BlockLease { chunk: Arc::clone(&self.chunk), range: cover, local: PhantomData }
     }
 
-    /// Whether leases, block leases or operations in flight still hold the memory.
+    /// Returns whether a lease, block lease or in-flight operation still references the chunk.
     pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.chunk) > 1
     }
@@ -357,7 +369,7 @@ impl Drop for ChunkWriter {
     }
 }
 
-/// The owner of a lease's bytes.
+/// The owner behind a [`Lease`] of chunk memory.
 struct Filled {
     chunk: Arc<Chunk>,
     range: Range<usize>,
@@ -365,15 +377,20 @@ struct Filled {
 
 impl AsRef<[u8]> for Filled {
     fn as_ref(&self) -> &[u8] {
-        debug_assert!(self.range.end <= self.chunk.filled.load(Ordering::Acquire), "a lease lies below filled");
+        debug_assert!(
+            self.range.end <= self.chunk.filled.load(Ordering::Acquire),
+            "lease extends beyond the filled bytes"
+        );
         let start = self.chunk.memory.at(&self.range);
-        // Safety: the range was below `filled` when this was made, so it is initialised and never written again, and `chunk`
-        // keeps the memory.
+        // SAFETY: The range was below `filled` when the lease was created, so it is initialized and immutable. `chunk`
+        // keeps the memory alive.
         unsafe { std::slice::from_raw_parts(start, self.range.len()) }
     }
 }
 
-/// Whole blocks, for the device to read. No deref: bytes of the last block may still be appended. It stays on its shard.
+/// Whole blocks of a chunk, for the device to read during a write.
+///
+/// It does not dereference to a slice, because the writer may still append to the last block. It is `!Send`.
 pub struct BlockLease {
     chunk: Arc<Chunk>,
     range: Range<usize>,
@@ -381,7 +398,7 @@ pub struct BlockLease {
 }
 
 impl BlockLease {
-    /// Bytes, a multiple of `BLOCK`.
+    /// Returns the length in bytes, a multiple of `BLOCK`.
     pub fn len(&self) -> usize {
         self.range.len()
     }
@@ -390,25 +407,26 @@ impl BlockLease {
         self.range.is_empty()
     }
 
-    /// Where the first block begins in the chunk, a multiple of `BLOCK`.
+    /// Returns the offset of the first block within the chunk, a multiple of `BLOCK`.
     pub fn start(&self) -> usize {
         self.range.start
     }
 
-    /// The bytes as they are now, for a driver without a device.
+    /// Copies the current contents. The simulated driver uses this in place of a device read.
     pub fn copy_now(&self) -> Vec<u8> {
         let start = self.chunk.memory.at(&self.range);
-        // Safety: in bounds and initialised (filled, or zeroed up to the end of the block). Nobody appends meanwhile: writer and
-        // block lease are on one thread.
+        // SAFETY: The range is in bounds and initialized (filled, or zeroed to the end of the block). No append can run
+        // concurrently, because the writer and the block lease are confined to one thread.
         unsafe { std::slice::from_raw_parts(start, self.range.len()) }.to_vec()
     }
 
-    /// For the device.
+    /// Returns the start address to pass to the kernel.
     pub(crate) fn address(&self) -> *const u8 {
         self.chunk.memory.at(&self.range)
     }
 
-    /// Cuts off the last block and gives a copy of it as it is now, for devices that check what they read (stable writes).
+    /// Removes the last block from the lease and returns a copy of it in a bounce buffer. Devices that require stable
+    /// writes need this, because they checksum data while it is in flight.
     pub(crate) fn take_last_block(&mut self, arena: &Arena) -> ReadBuffer {
         let last = BlockLease {
             chunk: Arc::clone(&self.chunk),
@@ -422,16 +440,17 @@ impl BlockLease {
     }
 }
 
-/// Aligned memory that one read fills, then everybody may read.
+/// An aligned buffer that one read fills and that can then be frozen and shared.
 pub struct ReadBuffer {
     memory: Memory,
     filled: usize,
 }
 
 impl ReadBuffer {
-    /// From the arena, or beside it when its budget is used up. `len` is a multiple of `BLOCK`.
+    /// Allocates `len` bytes from `arena`, or outside it if its budget is exhausted. `len` must be a multiple of
+    /// `BLOCK`.
     pub fn new(arena: &Arena, len: usize) -> ReadBuffer {
-        assert!(len > 0 && len.is_multiple_of(BLOCK), "a read has whole blocks, not {len} bytes");
+        assert!(len > 0 && len.is_multiple_of(BLOCK), "read length {len} is not a positive multiple of the block size");
         let memory = Memory::from_pool(&arena.0, len).unwrap_or_else(|_| Memory::unbudgeted(len));
         ReadBuffer { memory, filled: 0 }
     }
@@ -444,32 +463,35 @@ impl ReadBuffer {
         self.filled
     }
 
-    /// Appends bytes, for a driver without a device. Panics when they do not fit.
+    /// Appends `bytes`, as the simulated driver does in place of a device. Panics if they do not fit.
     pub fn put(&mut self, bytes: &[u8]) {
         let target = self.memory.at(&(self.filled..self.filled + bytes.len()));
-        // Safety: in bounds, and this buffer is the only owner of its memory.
+        // SAFETY: The range is in bounds, and this buffer owns its memory exclusively.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), target, bytes.len()) };
         self.filled += bytes.len();
     }
 
-    /// Only the filled bytes.
+    /// Converts the filled part of the buffer into `Bytes` without copying.
     pub fn freeze(self) -> Bytes {
         if self.filled == 0 { Bytes::new() } else { Bytes::from_owner(self) }
     }
 
-    /// Where the device writes next, `capacity() - filled()` bytes.
+    /// Returns a pointer to the `capacity() - filled()` unfilled bytes, for the kernel to write.
     pub(crate) fn spare(&mut self) -> *mut u8 {
         self.memory.at(&(self.filled..self.memory.len))
     }
 
-    /// Where the filled bytes begin, for the device to read.
+    /// Returns a pointer to the filled bytes, for the kernel to read.
     pub(crate) fn address(&self) -> *const u8 {
         self.memory.at(&(0..self.filled))
     }
 
-    /// Safety: the device has written `count` bytes at `spare()`.
+    /// Marks `count` more bytes as filled.
+    ///
+    /// # Safety
+    /// The kernel must have written `count` bytes at `spare()`.
     pub(crate) unsafe fn advance(&mut self, count: usize) {
-        assert!(count <= self.memory.len - self.filled, "the device wrote within the buffer");
+        assert!(count <= self.memory.len - self.filled, "read count exceeds the buffer's spare capacity");
         self.filled += count;
     }
 }
@@ -477,7 +499,8 @@ impl ReadBuffer {
 impl AsRef<[u8]> for ReadBuffer {
     fn as_ref(&self) -> &[u8] {
         let start = self.memory.at(&(0..self.filled));
-        // Safety: filled by `put` or by the device, and not written again: both need `&mut self`.
+        // SAFETY: `put` or the kernel initialized these bytes. Both need `&mut self`, so neither can write during this
+        // borrow.
         unsafe { std::slice::from_raw_parts(start, self.filled) }
     }
 }

@@ -1,9 +1,10 @@
-//! A point of monotonic time, counted from the start of the driver's clock. Pure.
+//! A monotonic timestamp that works with both real and simulated clocks.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// Nanoseconds since the driver's clock started. In production all shards of the process share that clock.
+/// A point in monotonic time, in nanoseconds since the driver's clock started. In production, all shards of a process
+/// share that clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Moment(u64);
 
@@ -23,7 +24,7 @@ impl Moment {
 
 impl Add<Duration> for Moment {
     type Output = Moment;
-    /// Saturates: further than 584 years away is never.
+    /// Saturates at about 584 years, which callers can treat as never.
     fn add(self, later: Duration) -> Moment {
         Moment(self.0.saturating_add(u64::try_from(later.as_nanos()).unwrap_or(u64::MAX)))
     }
@@ -31,7 +32,7 @@ impl Add<Duration> for Moment {
 
 impl Sub for Moment {
     type Output = Duration;
-    /// Zero when `earlier` is not earlier.
+    /// Returns zero if `earlier` is later than `self`.
     fn sub(self, earlier: Moment) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }

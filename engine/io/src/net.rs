@@ -1,4 +1,4 @@
-//! TCP: listeners and streams, with buffers that the operation owns while it is in flight.
+//! TCP listeners and streams. Each operation owns its buffers while it is in flight.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -16,34 +16,46 @@ use crate::limits::ACCEPT_PAUSE;
 use crate::operation::{Operation, begin};
 use crate::time::sleep;
 
-/// A listener of this shard. Several shards (and processes) may bind one address; the system spreads connections over them.
+/// A TCP listener that belongs to the current shard.
+///
+/// Several shards or processes may bind the same address (`SO_REUSEPORT`), and the kernel balances connections across
+/// them.
 pub struct Listener {
     handle: Handle,
     address: SocketAddr,
-    /// An accept outlives the future that began it, so that a dropped future loses no connection.
+    /// The in-flight accept. It outlives the future that started it, which makes `accept` cancel safe.
     accepting: RefCell<Option<Operation>>,
 }
 
 impl Listener {
+    /// Binds a listener to `address`.
+    ///
+    /// # Errors
+    /// Returns the OS error, for example `AddrInUse`.
     pub fn bind(address: SocketAddr) -> io::Result<Listener> {
         let core = current();
         let (number, address) = core.driver(|driver| driver.listen(address))?;
         Ok(Listener { handle: Handle::new(number, &core), address, accepting: RefCell::new(None) })
     }
 
-    /// With the port that was chosen when 0 was asked for.
+    /// Returns the bound address, including the assigned port if port 0 was requested.
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
 
-    /// The next connection. When dropped before its end, no connection is lost. One task at a time waits. While the process has
-    /// no file descriptor left it pauses and goes on. Errors are those of the listener itself.
+    /// Accepts the next connection. This method is cancel safe, but only one task may call it at a time.
+    ///
+    /// It backs off and retries while the process is out of file descriptors, and skips connections that fail before
+    /// they are accepted.
+    ///
+    /// # Errors
+    /// Returns only errors of the listener itself.
     pub async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
         loop {
             match self.accept_once().await {
                 Ok((number, peer)) => return Ok((Stream::new(number, peer), peer)),
                 Err(error) if is_out_of_files(&error) => {
-                    tracing::warn!(address = %self.address, %error, "no connection can be accepted for now");
+                    tracing::warn!(address = %self.address, %error, "failed to accept connection: out of file descriptors or memory; retrying");
                     sleep(ACCEPT_PAUSE).await;
                 }
                 Err(error) if is_of_the_connection(&error) => {}
@@ -65,7 +77,7 @@ impl Listener {
         .await;
         match outcome {
             Outcome::Accepted(accepted) => accepted,
-            _ => unreachable!("an accept gives Accepted"),
+            _ => unreachable!("accept must complete with Outcome::Accepted"),
         }
     }
 }
@@ -74,15 +86,18 @@ fn is_out_of_files(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOBUFS | libc::ENOMEM))
 }
 
-/// The connection was broken, or refused by a packet filter, before it was accepted.
+/// Returns whether the error concerns only one connection, which broke or was rejected by a firewall before it was
+/// accepted.
 fn is_of_the_connection(error: &io::Error) -> bool {
     use libc::{EHOSTDOWN, EHOSTUNREACH, ENETDOWN, ENETUNREACH, ENONET, ENOPROTOOPT, EOPNOTSUPP, EPERM, EPROTO};
     let codes = [EHOSTDOWN, EHOSTUNREACH, ENETDOWN, ENETUNREACH, ENONET, ENOPROTOOPT, EOPNOTSUPP, EPERM, EPROTO];
     error.kind() == io::ErrorKind::ConnectionAborted || error.raw_os_error().is_some_and(|code| codes.contains(&code))
 }
 
-/// A connection of this shard. Clones are the same connection: one task reads, another writes. It is closed when the last
-/// clone and all operations are gone.
+/// A TCP connection that belongs to the current shard.
+///
+/// Clones share the socket, so one task can read while another writes. The socket is closed after the last clone is
+/// dropped and all operations have completed.
 #[derive(Clone, Debug)]
 pub struct Stream {
     handle: Handle,
@@ -95,31 +110,48 @@ impl Stream {
         Stream { handle: Handle::new(number, &current()), peer, sends: Rc::new(RefCell::new(Vec::new())) }
     }
 
-    /// `host` is a name or an address. All addresses of a name are tried in turn.
+    /// Connects to `host`, a host name or IP address. Each resolved address is tried in order.
+    ///
+    /// # Errors
+    /// Returns the resolver's error, or the error of the last address tried.
     pub async fn connect(host: &str, port: u16) -> io::Result<Stream> {
         match begin(Op::Connect { host: host.to_owned(), port }).await {
             Outcome::Connected(connected) => connected.map(|(number, peer)| Stream::new(number, peer)),
-            _ => unreachable!("a connect gives Connected"),
+            _ => unreachable!("connect must complete with Outcome::Connected"),
         }
     }
 
-    /// Appends what has come to `buffer`, within its spare capacity: reserve first (asserted). `Ok(0)`: the peer has closed its
-    /// side. When dropped before its end, the buffer and what was received into it are lost: close the connection then.
+    /// Receives into the spare capacity of `buffer` and returns the byte count together with the buffer. `Ok(0)` means
+    /// EOF.
+    ///
+    /// This method is not cancel safe. Dropping the future loses the buffer and any received bytes, so the caller must
+    /// then close the connection.
+    ///
+    /// # Panics
+    /// Panics if `buffer` has no spare capacity.
     pub async fn recv(&self, buffer: BytesMut) -> (io::Result<usize>, BytesMut) {
-        assert!(buffer.capacity() > buffer.len(), "a receive needs room in its buffer");
+        assert!(buffer.capacity() > buffer.len(), "receive buffer has no spare capacity");
         match begin(Op::Recv { stream: self.handle.clone(), buffer }).await {
             Outcome::Received(result, buffer) => (result, buffer),
-            _ => unreachable!("a receive gives Received"),
+            _ => unreachable!("receive must complete with Outcome::Received"),
         }
     }
 
-    /// All of it or an error.
+    /// Sends all of `bytes`.
+    ///
+    /// # Errors
+    /// See [`Stream::send_all`].
     pub async fn send(&self, bytes: Bytes) -> io::Result<()> {
         self.send_all(vec![bytes]).await
     }
 
-    /// All parts in order, or an error. One send at a time; when one is dropped before its end, any prefix may be sent and
-    /// further sends fail while it is in flight: close the connection then.
+    /// Sends all parts in order with vectored I/O.
+    ///
+    /// This method is not cancel safe. If the future is dropped, any prefix may have been sent, so the caller must then
+    /// close the connection.
+    ///
+    /// # Errors
+    /// Returns the OS error, or `ResourceBusy` if another send, even a dropped one, is still in flight.
     pub async fn send_all(&self, mut parts: Vec<Bytes>) -> io::Result<()> {
         parts.retain(|part| !part.is_empty());
         if parts.is_empty() {
@@ -132,15 +164,18 @@ impl Stream {
         let in_flight = InFlight { ranges: Rc::clone(&self.sends), range: 0..1 };
         match begin(Op::Send { stream: self.handle.clone(), parts, in_flight }).await {
             Outcome::Done(result) => result,
-            _ => unreachable!("a send gives Done"),
+            _ => unreachable!("send must complete with Outcome::Done"),
         }
     }
 
-    /// Says to the peer that nothing more comes. Receiving goes on.
+    /// Shuts down the write half, so that the peer reads EOF. The read half stays open.
+    ///
+    /// # Errors
+    /// Returns the OS error, for example if the connection was reset.
     pub async fn shutdown(&self) -> io::Result<()> {
         match begin(Op::Shutdown { stream: self.handle.clone() }).await {
             Outcome::Done(result) => result,
-            _ => unreachable!("a shutdown gives Done"),
+            _ => unreachable!("shutdown must complete with Outcome::Done"),
         }
     }
 

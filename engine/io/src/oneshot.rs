@@ -1,4 +1,6 @@
-//! One value, once: the reply to a message. It needs no room in any mailbox, so replies cannot block requests.
+//! A channel for a single value, typically the response to a mailbox message.
+//!
+//! It uses no mailbox capacity, so responses and requests cannot block each other.
 
 use std::fmt;
 use std::future::Future;
@@ -6,11 +8,11 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-/// The side that gives the value.
-#[must_use = "a dropped reply answers nothing"]
+/// The sending half of a oneshot channel.
+#[must_use = "dropping the sender closes the channel without a value"]
 pub struct Reply<T>(Arc<Mutex<State<T>>>);
-/// The side that waits: the value, or `None` when the other side is gone without one.
-#[must_use = "an answer does nothing unless awaited"]
+/// The receiving half of a oneshot channel. It resolves to `None` if the sender is dropped without sending.
+#[must_use = "futures do nothing unless awaited"]
 pub struct Answer<T>(Arc<Mutex<State<T>>>);
 
 struct State<T> {
@@ -28,30 +30,33 @@ pub fn oneshot<T: Send>() -> (Reply<T>, Answer<T>) {
 
 impl<T> fmt::Debug for Reply<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Reply")
+        f.write_str("OneshotSender")
     }
 }
 
 impl<T> fmt::Debug for Answer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Answer")
+        f.write_str("OneshotReceiver")
     }
 }
 
 fn locked<T>(state: &Mutex<State<T>>) -> MutexGuard<'_, State<T>> {
-    // No code of a caller runs under this lock.
+    // No caller code runs under this lock, so poisoning is ignored.
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<T: Send> Reply<T> {
-    /// Gives the value back when nobody waits for it any more.
+    /// Sends the value to the receiver.
+    ///
+    /// # Errors
+    /// Returns the value if the receiver was dropped.
     pub fn send(self, value: T) -> Result<(), T> {
         let mut state = locked(&self.0);
         if state.answer_gone {
             return Err(value);
         }
         state.value = Some(value);
-        // The drop of `self` wakes.
+        // Dropping `self` wakes the receiver.
         Ok(())
     }
 

@@ -1,6 +1,7 @@
-//! An operation as a future: begun when it is made, cancelled when it is dropped before its completion.
+//! The future of a driver operation. The operation starts when the future is created and is cancelled if the future is
+//! dropped early.
 //!
-//! Invariant: what an operation opened is closed when nobody takes the outcome.
+//! If an operation opens a handle and its outcome is never claimed, the handle is closed.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -13,7 +14,7 @@ use crate::executor::{Core, current};
 pub(crate) enum OpState {
     Waiting(Option<Waker>),
     Done(Outcome),
-    /// The future is gone; the slot lives until the completion.
+    /// The future was dropped. The slot stays occupied until the operation completes.
     Abandoned,
 }
 
@@ -22,7 +23,7 @@ pub(crate) struct Operation {
     id: Option<OpId>,
 }
 
-/// Begins an operation of the current shard.
+/// Submits an operation to the current shard's driver.
 pub(crate) fn begin(op: Op) -> Operation {
     let core = current();
     let id = core.operations.borrow_mut().insert(OpState::Waiting(None));
@@ -34,10 +35,10 @@ impl Future for Operation {
     type Output = Outcome;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
-        let id = self.id.expect("an operation is not polled after its outcome");
+        let id = self.id.expect("operation polled after completion");
         let outcome = {
             let mut operations = self.core.operations.borrow_mut();
-            match operations.get_mut(id).expect("the slot lives until the future has taken the outcome") {
+            match operations.get_mut(id).expect("slot is occupied until the future takes the outcome") {
                 OpState::Waiting(waker) => {
                     match waker {
                         Some(known) => known.clone_from(cx.waker()),
@@ -46,13 +47,13 @@ impl Future for Operation {
                     return Poll::Pending;
                 }
                 OpState::Done(_) => operations.remove(id),
-                OpState::Abandoned => unreachable!("only the drop of this future abandons its operation"),
+                OpState::Abandoned => unreachable!("an operation is abandoned only when its future is dropped"),
             }
         };
         self.id = None;
         match outcome {
             Some(OpState::Done(outcome)) => Poll::Ready(outcome),
-            _ => unreachable!("the slot was seen done"),
+            _ => unreachable!("slot was just observed to be done"),
         }
     }
 }
@@ -71,7 +72,7 @@ impl Drop for Operation {
                     None
                 }
                 Some(_) => operations.remove(id),
-                // The shard has ended.
+                // The shard has already stopped.
                 None => None,
             }
         };

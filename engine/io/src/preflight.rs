@@ -1,4 +1,5 @@
-//! Before a broker starts: does this machine give what it needs? One clear sentence with the remedy for each lack.
+//! Startup checks of the kernel, resource limits and log directories. Each error message tells the operator how to fix
+//! the problem.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -10,46 +11,49 @@ use crate::limits::OPEN_FILES_MIN;
 use crate::memory::{Arena, BLOCK};
 use crate::uring::Uring;
 
-/// Deferred task work, submit-all and messages between rings are all there from this version on.
+/// The first kernel version that supports all of `IORING_SETUP_DEFER_TASKRUN`, `IORING_SETUP_SUBMIT_ALL` and
+/// `IORING_OP_MSG_RING`.
 const KERNEL_MIN: (u32, u32) = (6, 1);
 const PROBE: &str = ".direct-io-probe";
 
-/// What is lacking, in the order in which it is looked for.
+/// A failed startup check. Variants are listed in the order in which the checks run.
 #[derive(Debug, thiserror::Error)]
 pub enum PreflightError {
     #[error("Linux {version} is too old: io_uring with deferred task work needs 6.1 or newer; start on a newer kernel")]
     KernelTooOld { version: String },
     #[error(
-        "io_uring is refused ({error}; kernel.io_uring_disabled={disabled}): set the sysctl kernel.io_uring_disabled to 0, and \
-         in a container allow io_uring_setup, io_uring_enter and io_uring_register in its seccomp profile"
+        "io_uring is not permitted ({error}; kernel.io_uring_disabled={disabled}): set the sysctl \
+             kernel.io_uring_disabled to 0, and in a container allow io_uring_setup, io_uring_enter and \
+             io_uring_register in the seccomp profile"
     )]
     RingRefused { error: io::Error, disabled: String },
     #[error("io_uring is missing in this kernel ({0}): use a kernel built with CONFIG_IO_URING, 6.1 or newer")]
     RingMissing(io::Error),
     #[error(
-        "io_uring gets no memory ({error}; locked memory is limited to {limit}): raise `ulimit -l` (LimitMEMLOCK in systemd) to \
-         8 MiB or more"
+        "failed to allocate io_uring memory ({error}; locked memory limit is {limit}): raise `ulimit -l` \
+             (LimitMEMLOCK in systemd) to 8 MiB or more"
     )]
     TooLittleLockedMemory { error: io::Error, limit: String },
-    #[error("io_uring cannot be set up: {0}")]
+    #[error("failed to set up io_uring: {0}")]
     RingBroken(io::Error),
     #[error(
-        "only {limit} files may be open, the broker needs {OPEN_FILES_MIN}: raise `ulimit -n` (LimitNOFILE in systemd), 100000 is \
-         a good value"
+        "the open file limit is {limit}, but the broker needs at least {OPEN_FILES_MIN}: raise `ulimit -n` \
+             (LimitNOFILE in systemd); 100000 is recommended"
     )]
     TooFewFiles { limit: u64 },
-    #[error("data folder {} cannot be used: {error}{}", folder.display(), folder_remedy(error))]
-    FolderUnusable { folder: PathBuf, error: io::Error },
+    #[error("log directory {} cannot be used: {error}{}", dir.display(), log_dir_remedy(error))]
+    FolderUnusable { dir: PathBuf, error: io::Error },
     #[error(
-        "data folder {} is on {file_system}, which gives no direct I/O ({error}): put it on ext4 or XFS on a local disk",
-        folder.display()
+        "log directory {} is on {file_system}, which does not support direct I/O ({error}): use ext4 or XFS \
+             on a local disk",
+        dir.display()
     )]
-    NoDirectIo { folder: PathBuf, file_system: String, error: io::Error },
+    NoDirectIo { dir: PathBuf, file_system: String, error: io::Error },
 }
 
 impl PreflightError {
-    /// Whether the machine or the settings must be changed before any start can succeed. A full or failing disk may pass:
-    /// somebody makes room, and the same start succeeds.
+    /// Returns whether startup will keep failing until the host or the configuration changes. A full or failing disk
+    /// counts as transient, because a retry succeeds once space is freed.
     #[must_use]
     pub fn is_final(&self) -> bool {
         let Self::FolderUnusable { error, .. } = self else { return true };
@@ -57,24 +61,27 @@ impl PreflightError {
     }
 }
 
-/// What a person can do about an error of a folder, where there is more to say than the system does.
-fn folder_remedy(error: &io::Error) -> &'static str {
+/// Returns advice to append to a log directory error, or an empty string if there is none.
+fn log_dir_remedy(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
-        Some(libc::ENOSPC) => ": make room on its file system, then start again",
-        Some(libc::EDQUOT) => ": raise the quota of its user or remove files, then start again",
-        Some(libc::EROFS) => ": mount its file system for writing (a disk that failed is often remounted read-only)",
-        Some(libc::EIO) => ": the disk fails; see the kernel's log",
-        Some(libc::EACCES | libc::EPERM) => ": give it to the user who runs the broker",
+        Some(libc::ENOSPC) => ": free space on its file system, then restart the broker",
+        Some(libc::EDQUOT) => ": raise the user's disk quota or remove files, then restart the broker",
+        Some(libc::EROFS) => ": remount its file system read-write (a failed disk is often remounted read-only)",
+        Some(libc::EIO) => ": the disk reported an I/O error; check the kernel log",
+        Some(libc::EACCES | libc::EPERM) => ": grant the broker's user write access to it",
         _ => "",
     }
 }
 
-/// Whether an error of the first direct write means that this file system has no direct I/O.
+/// Returns whether the probe write failed because the file system does not support direct I/O.
 fn is_no_direct_io(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP))
 }
 
-/// Looks at the machine and at each data folder (made when it is missing). To be called before the first shard.
+/// Checks the host and each log directory, creating directories that do not exist. Call this before starting any shard.
+///
+/// # Errors
+/// Returns the first check that failed.
 pub fn preflight(data_folders: &[PathBuf]) -> Result<(), PreflightError> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     if kernel_version(&release).is_some_and(|version| version < KERNEL_MIN) {
@@ -85,53 +92,58 @@ pub fn preflight(data_folders: &[PathBuf]) -> Result<(), PreflightError> {
         Some(limit) if limit < OPEN_FILES_MIN => return Err(PreflightError::TooFewFiles { limit }),
         _ => {}
     }
-    data_folders.iter().try_for_each(|folder| check_folder(folder))
+    data_folders.iter().try_for_each(|dir| check_folder(dir))
 }
 
-/// How many files this process may have open, sockets included; `None`: unlimited, or the kernel does not say.
+/// Returns the process's limit on open file descriptors, or `None` if it is unlimited or unknown.
 #[must_use]
 pub fn open_files_limit() -> Option<u64> {
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     soft_limit(&limits, "Max open files").and_then(|limit| limit.parse().ok())
 }
 
-/// What a person can do about a failed write in `folder`, where the system's own words do not say it; empty if they do.
+/// Returns advice to append to the error of a failed write in `dir`, or an empty string if the OS error is
+/// self-explanatory.
 #[must_use]
-pub fn write_remedy(error: &io::Error, folder: &Path) -> String {
+pub fn write_remedy(error: &io::Error, dir: &Path) -> String {
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let file_bytes_max = soft_limit(&limits, "Max file size").and_then(|limit| limit.parse().ok());
-    remedy(error.raw_os_error(), file_bytes_max, folder)
+    remedy(error.raw_os_error(), file_bytes_max, dir)
 }
 
-fn remedy(code: Option<i32>, file_bytes_max: Option<u64>, folder: &Path) -> String {
-    let folder = folder.display();
+fn remedy(code: Option<i32>, file_bytes_max: Option<u64>, dir: &Path) -> String {
+    let dir = dir.display();
     match (code, file_bytes_max) {
         (Some(libc::ENOSPC), _) => format!(
-            ": the file system of {folder} is full; free or add space (shorter log.retention.ms or log.retention.bytes keeps it \
-             free), then start the broker again"
+            ": the file system of {dir} is full; free or add space (lower log.retention.ms or \
+                 log.retention.bytes to use less), then restart the broker"
         ),
         (Some(libc::EDQUOT), _) => {
-            format!(": the disk quota of {folder} is used up; raise it, then start the broker again")
+            format!(": the disk quota of {dir} is exceeded; raise it, then restart the broker")
         }
-        // The system shortens a write that crosses the limit, and what is left of it is no whole block, which direct I/O refuses.
+        // The kernel shortens a write that crosses the file size limit. Direct I/O then rejects the unaligned length
+        // with `EINVAL`.
         (Some(libc::EFBIG | libc::EINVAL), Some(limit)) => format!(
-            ": this process may write files of at most {limit} bytes; raise `ulimit -f` (LimitFSIZE in systemd) above \
-             log.segment.bytes, then start the broker again"
+            ": this process may write files of at most {limit} bytes; raise `ulimit -f` (LimitFSIZE in \
+                 systemd) above log.segment.bytes, then restart the broker"
         ),
         (Some(libc::EFBIG), None) => {
-            format!(": the file system of {folder} takes no file so large; lower log.segment.bytes, or use ext4 or XFS")
+            format!(
+                ": the file system of {dir} does not support files this large; lower log.segment.bytes, or use \
+                 ext4 or XFS"
+            )
         }
         _ => String::new(),
     }
 }
 
-/// `6.18.44-something` is (6, 18).
+/// Parses the major and minor version, for example `(6, 18)` from `6.18.44-generic`.
 fn kernel_version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release.trim().split(|c: char| !c.is_ascii_digit()).map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-/// The first number behind the name in /proc/self/limits (it may be `unlimited`).
+/// Returns the named soft limit from the contents of `/proc/self/limits`. The value may be `unlimited`.
 fn soft_limit<'a>(limits: &'a str, name: &str) -> Option<&'a str> {
     limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()
 }
@@ -153,11 +165,12 @@ fn ring_error(error: io::Error) -> PreflightError {
     }
 }
 
-fn check_folder(folder: &Path) -> Result<(), PreflightError> {
-    let unusable = |error| PreflightError::FolderUnusable { folder: folder.to_owned(), error };
-    fs::create_dir_all(folder).map_err(unusable)?;
-    let probe = folder.join(PROBE);
-    // Whether files can be made at all is a question of its own.
+fn check_folder(dir: &Path) -> Result<(), PreflightError> {
+    let unusable = |error| PreflightError::FolderUnusable { dir: dir.to_owned(), error };
+    fs::create_dir_all(dir).map_err(unusable)?;
+    let probe = dir.join(PROBE);
+    // Create the file without `O_DIRECT` first, so that an unwritable directory is not reported as missing direct I/O
+    // support.
     fs::File::create(&probe).map_err(unusable)?;
     let direct = write_direct(&probe);
     let removed = fs::remove_file(&probe);
@@ -166,22 +179,23 @@ fn check_folder(folder: &Path) -> Result<(), PreflightError> {
             return unusable(error);
         }
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        let folder = fs::canonicalize(folder).unwrap_or_else(|_| folder.to_owned());
-        let file_system = file_system_of(&mounts, &folder).unwrap_or("an unknown file system").to_owned();
-        PreflightError::NoDirectIo { folder, file_system, error }
+        let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
+        let file_system = file_system_of(&mounts, &dir).unwrap_or("an unknown file system").to_owned();
+        PreflightError::NoDirectIo { dir, file_system, error }
     })?;
     removed.map_err(unusable)
 }
 
 fn write_direct(probe: &Path) -> io::Result<()> {
-    let mut writer = Arena::new(BLOCK).chunk(BLOCK).expect("the budget is one block");
-    let block = writer.append(&[0; BLOCK]).expect("the chunk is one block");
+    let mut writer = Arena::new(BLOCK).chunk(BLOCK).expect("arena has capacity for one block");
+    let block = writer.append(&[0; BLOCK]).expect("chunk has capacity for one block");
     let mut file = OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(probe)?;
-    // Aligned memory, whole block: what a segment does.
+    // Write a whole block from aligned memory, as a log segment does.
     file.write_all(&writer.lease(block))
 }
 
-/// The type of the mount that holds a path: of the mounts whose point is a prefix of it the longest, of equal ones the last.
+/// Returns the file system type of the mount that contains `path`. The longest matching mount point wins, and the later
+/// mount wins a tie.
 fn file_system_of<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
     let mounts = mounts.lines().filter_map(|line| {
         let (before, after) = line.split_once(" - ")?;
@@ -205,15 +219,15 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_says_which_folder_or_limit_it_met() {
-        let folder = Path::new("/data/orders-0");
-        let text = |code, limit| remedy(Some(code), limit, folder);
+    fn write_remedy_names_directory_or_limit() {
+        let dir = Path::new("/data/orders-0");
+        let text = |code, limit| remedy(Some(code), limit, dir);
         assert!(text(libc::ENOSPC, None).contains("/data/orders-0 is full"));
         assert!(text(libc::EINVAL, Some(1_048_576)).contains("at most 1048576 bytes"));
         assert!(text(libc::EFBIG, Some(1_048_576)).contains("ulimit -f"));
         assert!(text(libc::EFBIG, None).contains("log.segment.bytes"));
         assert!(text(libc::EDQUOT, None).contains("quota"));
-        assert_eq!(text(libc::EINVAL, None) + &text(libc::EIO, Some(7)), "", "no guess");
+        assert_eq!(text(libc::EINVAL, None) + &text(libc::EIO, Some(7)), "", "unknown causes get no advice");
     }
 
     #[test]
@@ -235,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn each_lack_of_the_ring_has_its_sentence() {
+    fn io_uring_errors_include_remedy() {
         let text = |code| ring_error(io::Error::from_raw_os_error(code)).to_string();
         assert!(text(libc::EPERM).contains("kernel.io_uring_disabled to 0"));
         assert!(text(libc::ENOSYS).contains("CONFIG_IO_URING"));
@@ -243,27 +257,27 @@ mod tests {
     }
 
     #[test]
-    fn only_a_file_system_that_refuses_direct_io_is_said_to_have_none() {
+    fn only_einval_and_eopnotsupp_mean_no_direct_io() {
         let none = |code| is_no_direct_io(&io::Error::from_raw_os_error(code));
         assert!([libc::EINVAL, libc::EOPNOTSUPP].into_iter().all(none));
         assert!(![libc::ENOSPC, libc::EDQUOT, libc::EIO, libc::EROFS, libc::EACCES].into_iter().any(none));
     }
 
     #[test]
-    fn a_full_disk_is_told_with_what_to_do_and_may_pass() {
+    fn full_disk_is_transient_and_includes_remedy() {
         let error = io::Error::from_raw_os_error(libc::ENOSPC);
-        let unusable = PreflightError::FolderUnusable { folder: PathBuf::from("/data"), error };
+        let unusable = PreflightError::FolderUnusable { dir: PathBuf::from("/data"), error };
         assert!(!unusable.is_final());
-        assert!(unusable.to_string().contains("make room"), "{unusable}");
+        assert!(unusable.to_string().contains("free space"), "{unusable}");
         assert!(PreflightError::TooFewFiles { limit: 1 }.is_final());
         for code in [libc::ENOENT, libc::EPERM, libc::EROFS] {
             let error = io::Error::from_raw_os_error(code);
-            assert!(PreflightError::FolderUnusable { folder: PathBuf::from("/proc/data"), error }.is_final());
+            assert!(PreflightError::FolderUnusable { dir: PathBuf::from("/proc/data"), error }.is_final());
         }
     }
 
     #[test]
-    fn a_folder_that_cannot_be_made_is_named() {
+    fn error_names_directory_that_cannot_be_created() {
         let error = preflight(&[PathBuf::from("/proc/none/data")]).unwrap_err();
         assert!(error.to_string().contains("/proc/none/data"), "{error}");
     }

@@ -1,4 +1,5 @@
-//! A shard: one scheduler over one driver, on its own thread (`Threads`) or driven step by step (the simulator).
+//! A shard is one executor on top of one driver. It runs on a dedicated thread in production ([`ThreadSpawner`]) and is
+//! stepped manually in the simulator.
 
 use std::future::Future;
 use std::io;
@@ -12,37 +13,41 @@ use crate::moment::Moment;
 use crate::task::{Class, Task, spawn};
 use crate::uring::{Uring, pin_to_cpu, schedule_as_bulk};
 
-/// Makes a shard's main future, on the shard. The shard ends with it.
+/// Creates a shard's main future on the shard itself. The shard stops when that future completes.
 pub type ShardMain = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
-/// The same, made on the shard's own thread; every `ShardMain` is one.
+/// Like [`ShardMain`], but without the `Send` bound, for closures created on the shard's own thread.
 pub type LocalMain = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>>>;
 
 #[derive(Clone, Debug, Default)]
 pub struct ShardSpec {
-    /// Of the thread, too (the first 15 bytes).
+    /// The shard's name. Its first 15 bytes also become the thread name.
     pub name: String,
-    /// Bound to this processor, or left to the system.
+    /// The CPU to pin the thread to, or `None` to let the OS schedule it.
     pub cpu: Option<usize>,
 }
 
-/// Starts shards: production's threads, or one machine of the simulator.
+/// Starts shards, either on OS threads or on a simulated machine.
 pub trait Spawner: Send + Sync {
+    /// Starts a shard that runs `main`.
+    ///
+    /// # Errors
+    /// Fails if the thread or its driver cannot be created, or if the simulated machine is down.
     fn start(&self, spec: ShardSpec, main: ShardMain) -> io::Result<ShardHandle>;
 }
 
-/// The end of a shard that was started. Dropping it lets the shard run.
+/// A handle for joining a shard. Dropping it detaches the shard.
 pub struct ShardHandle {
     join: Box<dyn FnOnce() + Send>,
 }
 
 impl ShardHandle {
-    /// `join` returns when the shard has ended (in the simulator at once).
+    /// Creates a handle from a closure that blocks until the shard stops. The simulator's closure returns immediately.
     pub fn new(join: impl FnOnce() + Send + 'static) -> ShardHandle {
         ShardHandle { join: Box::new(join) }
     }
 
-    /// Blocks the calling thread, so no task of a shard calls it.
+    /// Blocks the calling thread until the shard stops. It must not be called from a task.
     pub fn join(self) {
         (self.join)();
     }
@@ -50,22 +55,22 @@ impl ShardHandle {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Progress {
-    /// There is more to do at once.
+    /// More tasks are ready to run.
     Busy,
-    /// Nothing to do before the moment, a completion of the driver, or a wake-up from outside (`is_ready`).
+    /// The shard is idle until the given timer deadline, an I/O completion or a remote wakeup (see `is_ready`).
     Idle(Option<Moment>),
-    /// The main future has ended.
+    /// The main future has completed.
     Ended,
 }
 
-/// One shard, driven by hand. Dropping it drops its tasks, then stops its driver.
+/// A shard that its owner drives by calling `step`. Dropping it drops its tasks and then stops its driver.
 pub struct Shard {
     core: Rc<Core>,
     main: Option<Task<()>>,
 }
 
 impl Shard {
-    /// Builds the main future inside the new shard. It first runs in the first step.
+    /// Creates a shard and spawns its main future, which is first polled by the first `step`.
     pub fn new(name: String, driver: Box<dyn Driver>, main: LocalMain) -> Shard {
         let core = Core::new(name, driver);
         let main = {
@@ -75,8 +80,8 @@ impl Shard {
         Shard { core, main: Some(main) }
     }
 
-    /// Takes completions (`turn(Wait::No)`), due timers and wake-ups, runs tasks up to a bound. Never waits. A panic of a
-    /// task comes out of it.
+    /// Runs one tick without blocking: processes completions, expired timers and wakeups, then runs a bounded number of
+    /// tasks. A panic in a task propagates to the caller.
     pub fn step(&mut self) -> Progress {
         let _entered = self.core.enter();
         self.core.take_events(Wait::No);
@@ -90,7 +95,7 @@ impl Shard {
         }
     }
 
-    /// Whether a task waits for a step, woken by this shard or from outside.
+    /// Returns whether any task is ready to run, including tasks woken from other threads.
     pub fn is_ready(&self) -> bool {
         self.core.is_ready()
     }
@@ -107,7 +112,7 @@ impl Shard {
         self.main.as_ref().is_none_or(Task::is_finished)
     }
 
-    /// Production: rounds until the main future ends, waiting in the driver when idle.
+    /// Runs the production event loop until the main future completes, parking in the driver when idle.
     fn run(&mut self) {
         let _entered = self.core.enter();
         let mut wait = Wait::No;
@@ -128,11 +133,11 @@ impl Drop for Shard {
     }
 }
 
-/// One thread and one io_uring for each shard. A panic of a task ends the process.
+/// Runs each shard on its own thread with its own io_uring. A panic in a task aborts the process.
 pub struct Threads;
 
 impl Spawner for Threads {
-    /// Returns when the shard's thread has its ring.
+    /// Returns after the new thread has set up its io_uring.
     fn start(&self, spec: ShardSpec, main: ShardMain) -> io::Result<ShardHandle> {
         let (started, start) = mpsc::channel();
         let thread_name = spec.name.clone();
@@ -148,33 +153,36 @@ impl Spawner for Threads {
                     }
                 }
                 Err(error) => {
-                    // The starter waits for this answer.
+                    // `start` is blocked waiting for this result.
                     let _told = started.send(Err(error));
                 }
             }
         };
         let thread = std::thread::Builder::new().name(thread_name).spawn(body)?;
-        start.recv().map_err(|_| io::Error::other("the thread of the shard ended before it began"))??;
+        start.recv().map_err(|_| io::Error::other("the shard thread exited during startup"))??;
         Ok(ShardHandle::new(move || {
-            // A panic of the thread has ended the process before.
+            // The join cannot fail, because a panic on a shard thread aborts the process.
             let _ended = thread.join();
         }))
     }
 }
 
-/// Calls `start` so that the threads which it starts let shards go first where they meet on a processor: for work that is judged by its rate
-/// and not by its latency. Blocks the calling thread, so no task of a shard calls it.
+/// Calls `start` so that the threads it spawns yield the CPU to shards. Use this for work where throughput matters more
+/// than latency.
+///
+/// This function blocks the calling thread, so it must not be called from a task.
 pub fn with_bulk_threads<R: Send>(start: impl FnOnce() -> R + Send) -> R {
     let inherited = || {
         if let Err(error) = schedule_as_bulk() {
-            tracing::info!(%error, "threads for bulk work are scheduled like all others");
+            tracing::info!(%error, "failed to set SCHED_BATCH for bulk threads; using the default scheduling policy");
         }
         start()
     };
     std::thread::scope(|scope| scope.spawn(inherited).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Memory lent to the kernel must not be unwound, and a shard that lies is worse than none.
+/// Aborts the process on panic. Unwinding would free memory that the kernel is still using, and a shard with broken
+/// invariants must not keep serving.
 struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {
@@ -189,14 +197,14 @@ impl Drop for AbortOnPanic {
 mod tests {
     use super::*;
 
-    /// Field 41 of the thread's line in proc(5).
+    /// Returns the current thread's scheduling policy, field 41 of `stat` in proc(5).
     fn policy() -> i32 {
         let line = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
         line.rsplit_once(") ").unwrap().1.split(' ').nth(38).unwrap().parse().unwrap()
     }
 
     #[test]
-    fn threads_that_are_started_for_bulk_work_are_scheduled_so_and_their_starter_is_not() {
+    fn only_bulk_threads_use_sched_batch() {
         let before = policy();
         assert_eq!(with_bulk_threads(|| std::thread::spawn(policy)).join().unwrap(), libc::SCHED_BATCH);
         assert_eq!(policy(), before);

@@ -1,10 +1,10 @@
-//! A latched "look again": raised by anybody, taken by one waiter.
+//! A latched notification that any thread can raise and one waiter consumes.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-/// Clones are the same signal.
+/// A thread-safe notification flag, similar to Tokio's `Notify`. Clones share the same flag.
 #[derive(Clone, Default, Debug)]
 pub struct Signal(Arc<Mutex<State>>);
 
@@ -20,7 +20,7 @@ impl Signal {
     }
 
     fn locked(&self) -> MutexGuard<'_, State> {
-        // No code of a caller runs under this lock.
+        // No caller code runs under this lock, so poisoning is ignored.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -33,7 +33,7 @@ impl Signal {
         waiting.into_iter().for_each(Waker::wake);
     }
 
-    /// Returns when it was raised since the last wait ended, and lowers it. Of several waiters one gets it.
+    /// Waits until the signal is raised and then clears it. If several tasks are waiting, only one of them returns.
     pub async fn wait(&self) {
         poll_fn(|cx| {
             let mut state = self.locked();

@@ -1,5 +1,5 @@
-//! Operations in flight, by slot. Freed slots are used again, last freed first, so that the order depends on nothing but
-//! the calls. Pure.
+//! A generational slab of in-flight operations. Freed slots are reused in LIFO order, so IDs depend only on the
+//! sequence of calls.
 
 use crate::driver::OpId;
 
@@ -22,11 +22,11 @@ impl<T> Slots<T> {
     pub(crate) fn insert(&mut self, value: T) -> OpId {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.entries.push(Entry { turn: 0, value: None });
-            u32::try_from(self.entries.len() - 1).expect("four thousand million operations do not fit in memory")
+            u32::try_from(self.entries.len() - 1).expect("slot count fits in u32")
         });
         self.occupied += 1;
-        let entry = &mut self.entries[usize::try_from(slot).expect("a slot is an index of this vector")];
-        assert!(entry.value.is_none(), "a free slot is empty");
+        let entry = &mut self.entries[usize::try_from(slot).expect("slot index fits in usize")];
+        assert!(entry.value.is_none(), "free slot is occupied");
         entry.turn = entry.turn.wrapping_add(1);
         entry.value = Some(value);
         OpId::new(slot, entry.turn)
@@ -41,7 +41,7 @@ impl<T> Slots<T> {
     pub(crate) fn remove(&mut self, id: OpId) -> Option<T> {
         self.get_mut(id)?;
         let value = self.entries[id.slot()].value.take();
-        self.free.push(u32::try_from(id.slot()).expect("a slot number has 32 bits"));
+        self.free.push(u32::try_from(id.slot()).expect("slot index fits in u32"));
         self.occupied -= 1;
         value
     }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_of_an_earlier_use_of_a_slot_finds_nothing() {
+    fn stale_id_does_not_match_reused_slot() {
         let mut slots = Slots::new();
         let first = slots.insert('a');
         assert_eq!(slots.remove(first), Some('a'));

@@ -1,7 +1,8 @@
-//! Tasks of a shard.
+//! Spawning and yielding tasks on a shard.
 //!
-//! Cost of `spawn`: two allocations and one entry in the shard's list of tasks. The future has a box of its own, so that the machinery of
-//! a task is compiled once per output and not once per future: that was a fifth of the engine's code.
+//! `spawn` costs two allocations and one entry in the shard's task list. The future is boxed separately, so that the
+//! task machinery is monomorphized per output type instead of per future. Without the box, that machinery makes up a
+//! fifth of the engine's code.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,22 +12,24 @@ use std::task::{Context, Poll, Waker};
 
 use crate::executor::{Core, current};
 
-/// What runs first when both are ready. Background tasks keep a share (`limits::FOREGROUND_PER_BACKGROUND`).
+/// The scheduling priority of a task. Background tasks get a guaranteed share (`limits::FOREGROUND_PER_BACKGROUND`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Class {
-    /// On the path of a request.
+    /// Work on the request path.
     Foreground,
-    /// Everything that may wait a little: cleaning, uploads of old objects, snapshots.
+    /// Work that tolerates short delays, such as cleanup, uploads of old data and snapshots.
     Background,
 }
 
-/// A task of the current shard: a future of its output, cancelled when dropped. When a task panics, the process ends (a
-/// simulated run fails instead). Polling a task that was cancelled by the end of its shard panics; its waiter has ended too.
+/// A handle to a spawned task. Awaiting it returns the task's output, and dropping it cancels the task.
+///
+/// A panic in a task aborts the process, or fails the run in the simulator. Polling a task that was cancelled by shard
+/// shutdown panics, but shutdown also drops the tasks that could poll it.
 #[must_use = "a dropped task is cancelled; detach it to let it run"]
 pub struct Task<T>(async_task::Task<T>);
 
 impl<T> Task<T> {
-    /// Lets it run without its output.
+    /// Lets the task keep running in the background and discards its output.
     pub fn detach(self) {
         self.0.detach();
     }
@@ -35,7 +38,7 @@ impl<T> Task<T> {
         self.0.is_finished()
     }
 
-    /// Returns when the future is dropped; its output if it had finished before.
+    /// Cancels the task and waits until its future is dropped. Returns the output if the task had already finished.
     pub async fn cancel(self) -> Option<T> {
         self.0.cancel().await
     }
@@ -49,7 +52,7 @@ impl<T> Future for Task<T> {
     }
 }
 
-/// Says to the shard that a future is gone.
+/// Removes a task from the shard's task list when its future is dropped.
 struct Registration {
     core: Rc<Core>,
     number: u64,
@@ -61,7 +64,7 @@ impl Drop for Registration {
     }
 }
 
-/// Starts a task on the current shard; it runs for the first time after the caller waits.
+/// Spawns a task on the current shard. The task is not polled until the caller yields.
 pub fn spawn<F>(class: Class, future: F) -> Task<F::Output>
 where
     F: Future + 'static,
@@ -84,18 +87,20 @@ fn start<T: 'static>(class: Class, future: Pin<Box<dyn Future<Output = T>>>) -> 
     Task(task)
 }
 
-/// Lets the other ready tasks of the shard run first.
+/// Yields to the shard's other ready tasks.
 pub async fn yield_now() {
     pause(Waker::wake_by_ref).await;
 }
 
-/// Between the steps of bulk work: lets the shard run its other tasks and hand their operations to the system first. Of all tasks that give
-/// way one goes on in each round, so others wait for one step however many there are; a shard with nothing else to do does not pause.
+/// Yields until the shard has run its other tasks and submitted their I/O. Call this between the steps of bulk work.
+///
+/// Only one task that yielded this way resumes per tick, so other tasks wait for at most one step regardless of how
+/// many bulk tasks exist. An otherwise idle shard resumes the task without delay.
 pub async fn give_way() {
     pause(|waker| current().giving_way.borrow_mut().push_back(waker.clone())).await;
 }
 
-/// Is pending once; `resume` sees to it that the task is woken.
+/// Returns `Pending` once. `resume` must arrange for the task to be woken.
 async fn pause(resume: impl Fn(&Waker)) {
     let mut yielded = false;
     std::future::poll_fn(|cx| {

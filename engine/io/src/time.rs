@@ -1,4 +1,4 @@
-//! Time and chance of the current shard, from its driver.
+//! Clocks, timers and randomness, all provided by the current shard's driver.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,17 +9,17 @@ use std::time::Duration;
 use crate::executor::{current, try_current};
 use crate::moment::Moment;
 
-/// Monotonic time.
+/// Returns the current monotonic time.
 pub fn now() -> Moment {
     current().now()
 }
 
-/// For how long the current shard has had nothing to do since it began. Shards of a simulation never wait.
+/// Returns the total time that the current shard has spent parked. It is always zero in the simulator.
 pub fn idle_time() -> Duration {
     current().idle.get()
 }
 
-/// Milliseconds since 1970; may jump.
+/// Returns milliseconds since the Unix epoch. The wall clock can jump in either direction.
 pub fn wall_clock_ms() -> i64 {
     current().driver(|driver| driver.wall_clock_ms())
 }
@@ -30,14 +30,15 @@ pub fn random_u64() -> u64 {
     u64::from_le_bytes(bytes)
 }
 
-/// A pause of which half is drawn: who failed together does not come back together.
+/// Returns a random duration between half of `backoff` and `backoff`, so that callers that failed together do not retry
+/// together.
 pub fn half_by_chance(pause: Duration) -> Duration {
     let half = pause / 2;
-    let micros = u64::try_from(half.as_micros()).expect("a pause is short").max(1);
+    let micros = u64::try_from(half.as_micros()).expect("backoff in microseconds fits in u64").max(1);
     half + Duration::from_micros(random_u64() % micros)
 }
 
-/// As many random bytes as are asked for.
+/// Returns `N` random bytes.
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     fill_random(&mut bytes);
@@ -48,17 +49,17 @@ pub fn fill_random(bytes: &mut [u8]) {
     current().driver(|driver| driver.fill_random(bytes));
 }
 
-/// Whether the caller is a task of a shard, so that the other calls of this crate may be made.
+/// Returns whether the caller is running on a shard, which most functions of this crate require.
 pub fn in_shard() -> bool {
     try_current().is_some()
 }
 
-/// Name of the shard whose task calls, for log lines; `None` outside of a shard.
+/// Returns the name of the current shard for log messages, or `None` outside a shard.
 pub fn shard_name() -> Option<String> {
     try_current().map(|core| core.name.clone())
 }
 
-/// A wait for a moment. It is `Send`, but belongs to the shard that first polled it.
+/// A future that completes at a deadline. It is `Send`, but must stay on the shard that first polled it.
 #[must_use = "a sleep does nothing unless awaited"]
 pub struct Sleep {
     deadline: Moment,
@@ -100,7 +101,7 @@ impl Future for Sleep {
         }
         match &self.timer {
             Some(timer) => {
-                assert_eq!(timer.core, core.id(), "a sleep stays on the shard that polled it first");
+                assert_eq!(timer.core, core.id(), "Sleep was moved to another shard after its first poll");
                 core.renew_timer(self.deadline, timer.number, cx.waker());
             }
             None => {
@@ -119,10 +120,13 @@ impl Drop for Sleep {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the time was up")]
+#[error("the deadline has elapsed")]
 pub struct Elapsed;
 
-/// Drops `future` (cancels its operation in flight) when it has not finished in time. A future that is ready wins.
+/// Runs `future` with a time limit. If the future is ready when the deadline passes, its output wins.
+///
+/// # Errors
+/// [`Elapsed`] if the deadline passes first. The future is then dropped, which cancels its in-flight operation.
 pub async fn timeout<F: Future>(duration: Duration, future: F) -> Result<F::Output, Elapsed> {
     let mut future = pin!(future);
     let mut sleep = pin!(sleep(duration));

@@ -1,11 +1,11 @@
-//! What every driver must do, written once. Each claim runs on the Uring driver (a thread and a scratch folder of this machine)
-//! and on the Simulated one (a machine of a simulated world).
+//! The driver conformance suite. Each case runs on the io_uring driver, with a real thread and a temporary directory,
+//! and on the simulated driver.
 //!
-//! A claim is an async function over a `Ground`; `claims!` makes a test of it for each driver.
-#![expect(clippy::unwrap_used, reason = "a test fails where something is not as it must be")]
+//! A case is an async function that takes a `TestEnv`. `conformance_tests!` generates one test per case and driver.
+#![expect(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
-#[path = "conformance/ground.rs"]
-mod ground;
+#[path = "conformance/test_env.rs"]
+mod test_env;
 
 #[path = "conformance/files.rs"]
 mod files;
@@ -16,75 +16,75 @@ mod streams;
 #[path = "conformance/tasks.rs"]
 mod tasks;
 
-/// Makes two tests of each claim.
-macro_rules! claims {
-    ($module:ident: $($claim:ident)*) => {
+/// Generates an io_uring test and a simulator test for each case.
+macro_rules! conformance_tests {
+    ($module:ident: $($case:ident)*) => {
         mod uring {
             $(#[test]
-            fn $claim() {
-                super::ground::on_uring(super::$module::$claim);
+            fn $case() {
+                super::test_env::on_uring(super::$module::$case);
             })*
         }
         mod simulated {
             $(#[test]
-            fn $claim() {
-                super::ground::on_simulated(super::$module::$claim);
+            fn $case() {
+                super::test_env::on_simulated(super::$module::$case);
             })*
         }
     };
 }
 
 mod on_files {
-    use super::{files, ground};
-    claims!(files:
-        a_file_reads_back_what_was_written
-        a_read_is_clamped_to_the_end_of_the_file
-        a_read_of_any_position_and_length_is_exact
-        truncation_cuts_and_extends_with_zeros
-        allocation_leaves_the_size
-        the_tail_in_place_is_rewritten_while_it_grows
-        writes_apart_may_be_in_flight_together
-        a_dropped_write_holds_its_memory_and_its_blocks
-        a_write_over_blocks_in_flight_is_refused
-        a_dropped_read_gives_its_memory_back
-        open_without_create_wants_an_existing_file
-        a_closed_file_can_be_opened_again
-        names_are_listed_renamed_and_removed
-        a_replaced_file_is_whole
-        a_folder_is_locked_once
+    use super::{files, test_env};
+    conformance_tests!(files:
+        file_reads_back_written_data
+        read_is_clamped_to_end_of_file
+        unaligned_reads_return_exact_bytes
+        truncate_shrinks_and_zero_extends
+        allocate_does_not_change_size
+        tail_block_is_rewritten_while_it_grows
+        disjoint_writes_run_concurrently
+        dropped_write_keeps_memory_until_completion
+        overlapping_write_panics
+        dropped_read_releases_memory
+        open_without_create_requires_existing_file
+        closed_file_can_be_reopened
+        entries_are_listed_renamed_and_removed
+        replace_file_replaces_whole_content
+        directory_lock_is_exclusive
     );
 }
 
 mod on_streams {
-    use super::{ground, streams};
-    claims!(streams:
-        an_echo_returns_every_byte
+    use super::{streams, test_env};
+    conformance_tests!(streams:
+        echo_returns_every_byte
         many_connections_echo_at_once
-        a_name_is_resolved
+        connect_resolves_host_name
         two_listeners_share_an_address
-        a_half_closed_stream_still_receives
-        parts_are_sent_in_order_and_whole
-        a_dropped_stream_is_closed_for_its_peer
-        a_connect_to_nobody_is_refused
-        a_dropped_receive_ends_and_frees_its_stream
-        a_dropped_accept_loses_no_connection
-        a_receive_can_time_out
-        a_second_send_is_refused_while_one_is_in_flight
+        half_closed_stream_still_receives
+        vectored_send_preserves_order
+        dropping_last_clone_closes_stream
+        connect_fails_without_listener
+        cancelled_receive_releases_stream
+        accept_is_cancel_safe
+        receive_can_time_out
+        concurrent_send_is_rejected
     );
 }
 
 mod on_tasks {
-    use super::{ground, tasks};
-    claims!(tasks:
+    use super::{tasks, test_env};
+    conformance_tests!(tasks:
         tasks_run_in_the_order_they_were_spawned
         background_tasks_get_their_share
-        tasks_that_give_way_go_on_one_at_a_time_behind_the_others
-        a_dropped_task_is_cancelled
-        a_detached_task_runs_on
+        yield_to_io_resumes_one_task_per_tick
+        dropped_task_is_cancelled
+        detached_task_keeps_running
         sleeps_end_in_order_of_their_deadlines
-        a_dropped_sleep_leaves_no_timer
-        a_timeout_cancels_and_a_ready_future_wins
-        time_goes_on_beside_a_busy_task
+        dropped_sleep_removes_timer
+        timeout_cancels_future_unless_ready
+        busy_task_does_not_starve_timers
         blocking_calls_return_their_result
         random_bytes_differ
         tasks_are_dropped_when_their_shard_ends
@@ -92,24 +92,24 @@ mod on_tasks {
 }
 
 mod on_messages {
-    use super::{ground, messages};
-    claims!(messages:
-        a_full_mailbox_refuses_and_makes_senders_wait
-        a_dropped_send_passes_its_turn_on
-        a_mailbox_ends_after_its_last_sender
-        a_closed_mailbox_gives_values_back
-        many_values_come_in_order_at_once
-        a_oneshot_gives_its_value_or_none
-        a_signal_is_latched
-        shards_talk_by_mailbox_and_oneshot
+    use super::{messages, test_env};
+    conformance_tests!(messages:
+        full_mailbox_applies_backpressure
+        cancelled_send_wakes_next_sender
+        mailbox_closes_when_last_sender_drops
+        send_to_closed_mailbox_returns_value
+        recv_many_preserves_order
+        oneshot_resolves_to_value_or_none
+        signal_is_latched
+        shards_communicate_via_mailbox_and_oneshot
     );
 }
 
 mod only_uring {
-    use super::{ground, messages};
+    use super::{messages, test_env};
 
     #[test]
-    fn plain_threads_wake_a_shard() {
-        ground::on_uring(messages::plain_threads_wake_a_shard);
+    fn os_threads_wake_shard() {
+        test_env::on_uring(messages::os_threads_wake_shard);
     }
 }

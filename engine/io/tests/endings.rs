@@ -1,6 +1,6 @@
-//! Shards that end amid everything: operations in the kernel, calls with the helpers, wake-ups of other threads and shards on
-//! their way. Nothing hangs, and no file descriptor stays open.
-#![expect(clippy::unwrap_used, reason = "a test fails where something is not as it must be")]
+//! Shuts down shards while kernel operations, blocking calls and remote wakeups are in flight, and checks that nothing
+//! hangs and no file descriptor leaks.
+#![expect(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -39,10 +39,10 @@ async fn connections(large: &Bytes) {
     for _ in 0..8 {
         let large = large.clone();
         detach(async move {
-            // "localhost" goes to the helpers.
+            // Connecting by name exercises the resolver pool.
             let stream = Stream::connect("localhost", port).await.unwrap();
             let sender = stream.clone();
-            // More than anybody receives.
+            // This send never completes, because the peer stops reading.
             detach(async move { drop(sender.send(large).await) });
             let _never = stream.recv(BytesMut::with_capacity(1 << 16)).await;
         });
@@ -72,7 +72,7 @@ async fn talk(own: Receiver<u32>, other: Sender<u32>) {
     let mut own = own;
     detach(async move {
         while let Some(value) = own.recv().await {
-            // The other shard may have ended.
+            // The other shard may already have stopped.
             let _gone = other.send(value).await;
         }
     });
@@ -97,7 +97,7 @@ fn open_descriptors() -> usize {
 }
 
 #[test]
-fn shards_that_end_amid_everything_leave_nothing_open() {
+fn shutdown_with_operations_in_flight_leaks_no_descriptors() {
     let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("endings-{}", std::process::id()));
     std::fs::create_dir_all(folder.join("a")).unwrap();
     std::fs::create_dir_all(folder.join("b")).unwrap();
@@ -123,7 +123,7 @@ fn shards_that_end_amid_everything_leave_nothing_open() {
         match descriptors {
             None => descriptors = Some(open_descriptors()),
             Some(before) => {
-                // A helper that is still asking for an address holds some until it has it.
+                // A resolver thread holds descriptors until its lookup finishes.
                 let patience = Instant::now() + Duration::from_secs(10);
                 while open_descriptors() > before && Instant::now() < patience {
                     std::thread::yield_now();

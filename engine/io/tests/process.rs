@@ -1,6 +1,6 @@
-//! What a shard does to its process, and a process to its shards: a panic, and no file descriptor left. Each case runs in a
-//! process of its own, this test binary again.
-#![expect(clippy::unwrap_used, reason = "a test fails where something is not as it must be")]
+//! Tests of process-level behaviour, such as aborting on panic and hitting resource limits. Each case re-executes this
+//! test binary as a child process.
+#![expect(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 use std::fs::File;
 use std::future::Future;
@@ -15,7 +15,7 @@ use sakia_io::{Arena, Class, Listener, OpenOptions, ShardSpec, Spawner, Threads,
 
 const CASE: &str = "SAKIA_PROCESS_CASE";
 
-/// Runs one test of this binary as a case, after a shell command.
+/// Runs the shell command `before` and then the named test in a child process.
 fn run_case(before: &str, test: &str) -> Output {
     let binary = std::env::current_exe().unwrap();
     let script = format!("{before}; exec \"$0\" --exact {test} --nocapture");
@@ -37,8 +37,8 @@ fn start<F: Future<Output = ()> + 'static>(main: impl FnOnce() -> F + Send + 'st
 }
 
 #[test]
-fn a_panic_of_a_task_ends_the_process() {
-    if is_case("a_panic_of_a_task_ends_the_process") {
+fn task_panic_aborts_process() {
+    if is_case("task_panic_aborts_process") {
         start(|| async {
             spawn(Class::Background, async { panic!("on purpose") }).detach();
             std::future::pending::<()>().await;
@@ -46,17 +46,17 @@ fn a_panic_of_a_task_ends_the_process() {
         .join();
         return;
     }
-    let output = run_case("ulimit -c 0", "a_panic_of_a_task_ends_the_process");
+    let output = run_case("ulimit -c 0", "task_panic_aborts_process");
     assert_eq!(output.status.signal(), Some(6), "aborted: {output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("on purpose"));
 }
 
 #[test]
-fn accepting_goes_on_when_descriptors_are_free_again() {
-    if is_case("accepting_goes_on_when_descriptors_are_free_again") {
+fn accept_resumes_when_descriptors_are_available() {
+    if is_case("accept_resumes_when_descriptors_are_available") {
         return accept_without_descriptors();
     }
-    let output = run_case("ulimit -n 128", "accepting_goes_on_when_descriptors_are_free_again");
+    let output = run_case("ulimit -n 128", "accept_resumes_when_descriptors_are_available");
     assert_passed(&output);
 }
 
@@ -69,12 +69,12 @@ fn accept_without_descriptors() {
         bound.send(listener.local_addr().port()).unwrap();
         told.recv().await.unwrap();
         let accepted = timeout(Duration::from_millis(5), listener.accept()).await;
-        assert!(accepted.is_err(), "there is a connection, and no descriptor for it");
+        assert!(accepted.is_err(), "accept must stay pending while no descriptor is available");
         starved.send(()).unwrap();
         let _stream = listener.accept().await.unwrap();
     });
     let port = port.recv().unwrap();
-    // One descriptor is kept for the client, all others are used up.
+    // Exhaust all descriptors except one, which the client needs.
     let spare = File::open("/dev/null").unwrap();
     let mut files = Vec::new();
     while let Ok(file) = File::open("/dev/null") {
@@ -91,8 +91,8 @@ fn accept_without_descriptors() {
 }
 
 #[test]
-fn a_write_cut_short_goes_on_to_its_error() {
-    if is_case("a_write_cut_short_goes_on_to_its_error") {
+fn short_write_is_retried_until_it_fails() {
+    if is_case("short_write_is_retried_until_it_fails") {
         let path = std::path::PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("cut-short");
         let removed = path.clone();
         start(move || async move {
@@ -110,30 +110,30 @@ fn a_write_cut_short_goes_on_to_its_error() {
         std::fs::remove_file(removed).unwrap();
         return;
     }
-    // Files end at 64 or 128 KiB, by the unit of the shell.
-    let output = run_case("trap '' XFSZ; ulimit -f 128", "a_write_cut_short_goes_on_to_its_error");
+    // The file size limit is 64 or 128 KiB, depending on the shell's block size.
+    let output = run_case("trap '' XFSZ; ulimit -f 128", "short_write_is_retried_until_it_fails");
     assert_passed(&output);
 }
 
 #[test]
-fn too_few_files_are_refused_with_the_remedy() {
-    if is_case("too_few_files_are_refused_with_the_remedy") {
+fn preflight_rejects_low_open_file_limit() {
+    if is_case("preflight_rejects_low_open_file_limit") {
         let error = preflight(&[]).unwrap_err().to_string();
-        assert!(error.contains("only 128 files") && error.contains("ulimit -n"), "{error}");
+        assert!(error.contains("open file limit is 128") && error.contains("ulimit -n"), "{error}");
         return;
     }
-    let output = run_case("ulimit -n 128", "too_few_files_are_refused_with_the_remedy");
+    let output = run_case("ulimit -n 128", "preflight_rejects_low_open_file_limit");
     assert_passed(&output);
 }
 
 #[test]
-fn a_usable_folder_passes() {
+fn preflight_accepts_usable_log_dir() {
     let folder = std::path::PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("preflight").join("data");
-    if is_case("a_usable_folder_passes") {
+    if is_case("preflight_accepts_usable_log_dir") {
         preflight(&[folder]).unwrap();
         return;
     }
-    let output = run_case("ulimit -n 8192", "a_usable_folder_passes");
+    let output = run_case("ulimit -n 8192", "preflight_accepts_usable_log_dir");
     assert_passed(&output);
     assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 0, "the probe is removed");
 }

@@ -1,6 +1,6 @@
-//! Claims about what crashes, power losses, failing disks and cut links do to shards of a world.
+//! Tests of how simulated kills, power losses, disk faults and network partitions affect shards.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
+#![expect(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,14 +23,14 @@ thread_local! {
     static ARENA: Arena = Arena::new(16 << 20);
 }
 
-/// Blocks filled with one byte.
+/// Returns `count` blocks filled with `byte`.
 fn blocks(count: usize, byte: u8) -> BlockLease {
     let mut chunk = ARENA.with(|arena| arena.chunk(count * BLOCK)).unwrap();
     let range = chunk.append(&vec![byte; count * BLOCK]).unwrap();
     chunk.blocks(range)
 }
 
-/// A file of `count` blocks of ones, durable with its name.
+/// Creates a file of `count` blocks filled with ones, and syncs both the file and its directories.
 async fn durable_log(count: usize) -> File {
     fs::create_dir_all("/data".as_ref()).await.unwrap();
     let file = File::open(log_path(), WRITING).await.unwrap();
@@ -41,7 +41,7 @@ async fn durable_log(count: usize) -> File {
     file
 }
 
-/// What each block of the log holds: its only byte.
+/// Returns the fill byte of each block of the log file.
 fn block_bytes(machine: &Machine) -> Vec<u8> {
     let content = machine.disk().content(log_path()).unwrap();
     let byte_of = |block: &[u8]| {
@@ -52,7 +52,7 @@ fn block_bytes(machine: &Machine) -> Vec<u8> {
 }
 
 #[test]
-fn a_kill_keeps_completed_writes_and_leaves_any_part_of_the_one_in_flight() {
+fn kill_keeps_completed_writes_and_tears_in_flight_write() {
     let mut seen = BTreeSet::new();
     for seed in 0..60 {
         let world = World::new(seed);
@@ -63,7 +63,7 @@ fn a_kill_keeps_completed_writes_and_leaves_any_part_of_the_one_in_flight() {
             file.write_range(blocks(1, 2), 0).await.unwrap();
             file.write_range(blocks(3, 3), 4096).await.unwrap();
         });
-        // Folder, file, three syncs and two writes take a second each; the last write is in flight.
+        // The mkdir, the open, three syncs and two writes take one second each, so the last write is still in flight.
         world.run_for(Duration::from_millis(7500));
         assert!(!client.is_done());
         machine.crash(Crash::Kill);
@@ -76,7 +76,7 @@ fn a_kill_keeps_completed_writes_and_leaves_any_part_of_the_one_in_flight() {
 }
 
 #[test]
-fn a_power_loss_drops_unsynced_writes_by_chance_and_never_synced_ones() {
+fn power_loss_drops_only_unsynced_writes() {
     let mut lost = 0;
     for seed in 0..60 {
         let world = World::new(seed);
@@ -99,7 +99,7 @@ fn a_power_loss_drops_unsynced_writes_by_chance_and_never_synced_ones() {
 }
 
 #[test]
-fn a_power_loss_may_forget_a_file_whose_folder_was_not_synced_but_not_one_that_was_replaced() {
+fn power_loss_can_drop_unsynced_directory_entry_but_not_replaced_file() {
     let mut forgotten = 0;
     for seed in 0..30 {
         let world = World::new(seed);
@@ -118,7 +118,7 @@ fn a_power_loss_may_forget_a_file_whose_folder_was_not_synced_but_not_one_that_w
 }
 
 #[test]
-fn a_replaced_file_is_the_old_or_the_new_one_whenever_the_crash_comes() {
+fn replace_file_is_atomic_across_crashes() {
     let mut seen = BTreeSet::new();
     for seed in 0..60 {
         let world = World::new(seed);
@@ -144,7 +144,7 @@ fn a_replaced_file_is_the_old_or_the_new_one_whenever_the_crash_comes() {
 }
 
 #[test]
-fn restarted_shards_find_the_disk_of_their_machine_and_a_free_lock() {
+fn restart_keeps_disk_contents_and_releases_lock() {
     let world = World::new(1);
     let machine = world.machine("broker");
     let holding = async {
@@ -170,7 +170,7 @@ fn restarted_shards_find_the_disk_of_their_machine_and_a_free_lock() {
 }
 
 #[test]
-fn failed_writes_and_syncs_are_reported_and_other_files_go_on() {
+fn injected_disk_faults_affect_only_matching_operations() {
     let world = World::new(2);
     let machine = world.machine("broker");
     let file = async {
@@ -226,7 +226,7 @@ async fn ask(stream: &Stream, word: &'static [u8]) -> io::Result<()> {
 }
 
 #[test]
-fn a_cut_link_holds_a_request_until_it_is_healed_and_breaks_it_when_it_stays_cut() {
+fn partition_delays_request_until_healed_or_timed_out() {
     let world = World::new(3);
     let (client, server) = (world.machine("client"), world.machine("server"));
     let serving = world.spawn_client(&server, echo_once(9092));
@@ -254,7 +254,7 @@ fn a_cut_link_holds_a_request_until_it_is_healed_and_breaks_it_when_it_stays_cut
 }
 
 #[test]
-fn a_crash_breaks_the_connections_of_a_machine_and_a_restart_accepts_new_ones() {
+fn crash_breaks_connections_and_restart_accepts_new_ones() {
     for (seed, crash) in [(4, Crash::Kill), (5, Crash::PowerLoss)] {
         let world = World::new(seed);
         let (client, server) = (world.machine("client"), world.machine("server"));
@@ -286,7 +286,7 @@ fn a_crash_breaks_the_connections_of_a_machine_and_a_restart_accepts_new_ones() 
 }
 
 #[test]
-fn a_cancelled_receive_loses_no_bytes_and_a_delay_slows_only_its_link() {
+fn cancelled_receive_loses_no_bytes_and_delay_affects_one_link() {
     let world = World::new(6);
     let (client, server, near) = (world.machine("client"), world.machine("server"), world.machine("near"));
     world.network().delay(&client, &server, Duration::from_millis(100)..Duration::from_millis(101));
@@ -313,7 +313,7 @@ fn a_cancelled_receive_loses_no_bytes_and_a_delay_slows_only_its_link() {
 }
 
 #[test]
-fn a_kill_in_the_middle_of_a_removal_leaves_any_part_of_the_folder() {
+fn kill_during_remove_dir_all_leaves_partial_directory() {
     let mut seen = BTreeSet::new();
     for seed in 0..40 {
         let world = World::new(seed);
@@ -335,7 +335,7 @@ fn a_kill_in_the_middle_of_a_removal_leaves_any_part_of_the_folder() {
 }
 
 #[test]
-fn damaged_bytes_are_what_the_next_read_gives() {
+fn read_returns_corrupted_bytes() {
     let world = World::new(7);
     let machine = world.machine("broker");
     world.block_on(&machine, MINUTE, async { drop(durable_log(1).await) }).unwrap();
@@ -344,7 +344,7 @@ fn damaged_bytes_are_what_the_next_read_gives() {
     assert_eq!(world.block_on(&machine, MINUTE, reading).unwrap(), [1, 0xff, 1][..]);
 }
 
-/// Echo servers, and a log that each machine extends block by block and checks after each restart.
+/// Starts an echo server, and a writer that appends to a log block by block and verifies it after each restart.
 fn start_machine(world: &World, machine: &Machine) {
     drop(world.spawn_client(machine, echo_once(9092)));
     drop(world.spawn_client(machine, async {
@@ -370,7 +370,7 @@ fn start_machine(world: &World, machine: &Machine) {
     }));
 }
 
-/// One seed of faults: cuts, delays, crashes, power losses and restarts, with clients that ask all the while.
+/// Runs one seed of random partitions, delays, crashes and restarts under client load, and returns the trace hash.
 fn run_with_faults(seed: u64) -> u64 {
     let world = World::new(seed);
     let mut random = world.random();
@@ -413,7 +413,7 @@ fn run_with_faults(seed: u64) -> u64 {
 }
 
 #[test]
-fn any_mix_of_faults_replays_from_its_seed_and_loses_nothing_that_was_synced() {
+fn random_faults_are_deterministic_and_lose_no_synced_data() {
     for seed in 0..5 {
         assert_eq!(run_with_faults(seed), run_with_faults(seed), "seed {seed}");
     }

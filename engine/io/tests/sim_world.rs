@@ -1,6 +1,6 @@
-//! Claims about the simulated world: time, seeds, shards, mailboxes, clocks, panics.
+//! Tests of the simulator's scheduling, determinism, clocks and panic handling.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
+#![expect(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -58,7 +58,7 @@ async fn exchange(stream: &Stream, bytes: &[u8]) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Three brokers that write, sync and answer; clients that talk to all of them; one crash.
+/// Runs three brokers with disk and network load and crashes one. Returns the trace hash and the operation count.
 fn busy_run(seed: u64) -> (u64, u64) {
     let world = World::new(seed);
     let brokers: Vec<Machine> = (0..3).map(|index| world.machine(&format!("broker-{index}"))).collect();
@@ -100,19 +100,19 @@ fn busy_run(seed: u64) -> (u64, u64) {
     world.run_for(Duration::from_secs(2));
     brokers[1].crash(Crash::Kill);
     world.run_for(Duration::from_secs(1));
-    assert!(answered.get() > 5000, "{} answers", answered.get());
+    assert!(answered.get() > 5000, "{} responses", answered.get());
     (world.trace_hash(), world.operations())
 }
 
 #[test]
-fn same_seed_gives_the_same_history_and_another_seed_another_one() {
+fn trace_is_determined_by_seed() {
     let first = busy_run(1);
     assert_eq!(first, busy_run(1));
     assert_ne!(first.0, busy_run(2).0);
 }
 
 #[test]
-fn virtual_time_jumps_over_idle_hours_and_timers_fire_in_order() {
+fn virtual_time_skips_idle_periods() {
     let world = World::new(3);
     let machine = world.machine("one");
     let elapsed = world
@@ -127,7 +127,7 @@ fn virtual_time_jumps_over_idle_hours_and_timers_fire_in_order() {
 }
 
 #[test]
-fn a_loop_that_only_yields_does_not_stop_the_clock() {
+fn busy_yield_loop_does_not_stop_clock() {
     let world = World::new(4);
     let (busy, other) = (world.machine("busy"), world.machine("other"));
     start(&busy, "spinning", async || {
@@ -139,7 +139,7 @@ fn a_loop_that_only_yields_does_not_stop_the_clock() {
 }
 
 #[test]
-fn several_shards_of_one_world_exchange_messages_by_mailbox_and_answer_once() {
+fn shards_exchange_requests_and_responses() {
     for seed in 0..10 {
         let world = World::new(seed);
         let machine = world.machine("broker");
@@ -157,7 +157,7 @@ fn several_shards_of_one_world_exchange_messages_by_mailbox_and_answer_once() {
                 for number in 0..100 {
                     let (reply, answer) = oneshot();
                     to_adder.send((number * shard, reply)).await.unwrap();
-                    let answer = answer.await.expect("the adder lives as long as it is asked");
+                    let answer = answer.await.expect("the adder outlives its clients");
                     assert_eq!(answer, number * shard + 1);
                     total.fetch_add(1, Ordering::Relaxed);
                 }
@@ -170,7 +170,7 @@ fn several_shards_of_one_world_exchange_messages_by_mailbox_and_answer_once() {
 }
 
 #[test]
-fn a_clock_jump_moves_the_wall_clock_of_one_machine_and_no_monotonic_clock() {
+fn clock_jump_affects_only_one_wall_clock() {
     let world = World::new(5);
     let (jumping, steady) = (world.machine("jumping"), world.machine("steady"));
     world.run_for(Duration::from_secs(1));
@@ -185,24 +185,24 @@ fn a_clock_jump_moves_the_wall_clock_of_one_machine_and_no_monotonic_clock() {
 }
 
 #[test]
-fn a_panic_of_any_task_fails_the_run() {
+fn task_panic_fails_run() {
     let world = World::new(6);
     let machine = world.machine("one");
     start(&machine, "shard", async || {
-        spawn(Class::Background, async { panic!("this is a claim about panics") }).await;
+        spawn(Class::Background, async { panic!("intentional panic") }).await;
     });
     let run = std::panic::AssertUnwindSafe(|| world.run_for(MINUTE));
     assert!(std::panic::catch_unwind(run).is_err());
 }
 
 #[test]
-fn a_run_that_cannot_go_on_says_so_with_its_seed() {
+fn stalled_error_reports_seed_and_cause() {
     let world = World::new(77);
     let stalled = world.run_until(MINUTE, |_| false).unwrap_err();
-    assert_eq!((stalled.seed, stalled.cause), (77, "nothing will ever happen again"));
+    assert_eq!((stalled.seed, stalled.cause), (77, "no events are pending"));
     let machine = world.machine("one");
     let out_of_time = world.block_on(&machine, MINUTE, async { sleep(MINUTE * 2).await }).unwrap_err();
-    assert_eq!(out_of_time.cause, "out of time");
+    assert_eq!(out_of_time.cause, "timed out");
 }
 
 struct CountsDrops(Arc<AtomicUsize>);
@@ -214,7 +214,7 @@ impl Drop for CountsDrops {
 }
 
 #[test]
-fn a_dropped_world_drops_every_task_wherever_it_waits() {
+fn dropping_world_drops_all_tasks() {
     let drops = Arc::new(AtomicUsize::new(0));
     let world = World::new(8);
     let machine = world.machine("one");
@@ -254,7 +254,7 @@ fn a_dropped_world_drops_every_task_wherever_it_waits() {
 }
 
 #[test]
-fn a_crashed_machine_refuses_shards_until_it_is_up_and_a_started_shard_may_crash_its_own_machine() {
+fn shard_can_crash_own_machine_which_rejects_spawns_until_powered_on() {
     let world = World::new(9);
     let machine = world.machine("one");
     let crashing = machine.clone();
@@ -271,7 +271,7 @@ fn a_crashed_machine_refuses_shards_until_it_is_up_and_a_started_shard_may_crash
 }
 
 #[test]
-fn a_paused_machine_stands_still_and_finds_its_timers_overdue_when_it_goes_on() {
+fn paused_machine_fires_overdue_timers_on_resume() {
     let world = World::new(9);
     let (machine, other) = (world.machine("one"), world.machine("other"));
     let ticks = Rc::new(Cell::new(0));
@@ -291,7 +291,7 @@ fn a_paused_machine_stands_still_and_finds_its_timers_overdue_when_it_goes_on() 
     world.block_on(&other, MINUTE, async { sleep(Duration::from_secs(1)).await }).unwrap();
     machine.resume();
     world.run_for(Duration::from_millis(10));
-    assert_eq!(ticks.get(), 3, "one tick, and it sees that a minute has passed");
+    assert_eq!(ticks.get(), 3, "exactly one overdue tick must fire after resuming");
     assert!(client.take().unwrap() > MINUTE);
     machine.pause();
     machine.crash(Crash::Kill);
@@ -300,7 +300,7 @@ fn a_paused_machine_stands_still_and_finds_its_timers_overdue_when_it_goes_on() 
 }
 
 #[test]
-fn a_blocking_call_takes_virtual_time_and_gives_its_result() {
+fn blocking_call_takes_virtual_time_and_returns_result() {
     let world = World::new(10);
     let machine = world.machine("one");
     let (result, took) = world
@@ -314,7 +314,7 @@ fn a_blocking_call_takes_virtual_time_and_gives_its_result() {
 }
 
 #[test]
-fn chance_inside_a_world_comes_from_its_seed() {
+fn randomness_is_determined_by_seed() {
     let draw = |seed| {
         let world = World::new(seed);
         let machine = world.machine("one");

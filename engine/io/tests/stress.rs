@@ -1,9 +1,11 @@
-//! Many operations of all kinds at once on two shards of real threads, with futures dropped in flight and wake-ups from
-//! plain threads. At the end nothing is lost: every echo came back, every message arrived in order, every block on disk is
-//! the last one written, every chunk came back to its arena.
+//! A stress test of two io_uring shards under mixed load, with futures dropped in flight and wakeups from OS threads.
 //!
-//! `SAKIA_STRESS_OPS` says how many operations (1,000,000); the seed is printed, `SAKIA_STRESS_SEED` repeats its choices.
-#![expect(clippy::unwrap_used, reason = "a test fails where something is not as it must be")]
+//! It checks that every echo returns, every message arrives in order, every block on disk holds the last write, and
+//! every chunk returns to its arena.
+//!
+//! `SAKIA_STRESS_OPS` sets the number of operations (default 1,000,000). The seed is printed, and `SAKIA_STRESS_SEED`
+//! repeats its random choices.
+#![expect(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -20,7 +22,7 @@ use sakia_io::{
     Threads, TrySendError, blocking, fs, mailbox, oneshot, sleep, spawn, timeout, yield_now,
 };
 
-/// A run that makes no progress is stopped after this time.
+/// The test fails if it makes no progress for this long.
 const STALL: Duration = Duration::from_secs(120);
 
 type Question = (u64, Reply<u64>);
@@ -42,7 +44,7 @@ impl Random {
     }
 }
 
-/// How many operations of a kind are left.
+/// The remaining operation budget of one workload.
 #[derive(Clone)]
 struct Work {
     left: Rc<Cell<u64>>,
@@ -51,7 +53,7 @@ struct Work {
 }
 
 impl Work {
-    /// Takes up to `count` operations.
+    /// Consumes up to `count` operations and returns whether any were left.
     fn take(&self, count: u64) -> bool {
         let left = self.left.get();
         self.left.set(left.saturating_sub(count));
@@ -62,7 +64,7 @@ impl Work {
     }
 }
 
-/// Polls a future a few times and drops it.
+/// Polls a future up to `polls` times and then drops it.
 async fn drop_in_flight(future: impl Future, polls: u64) {
     let mut future = pin!(future);
     for _ in 0..polls {
@@ -98,17 +100,17 @@ async fn echoes(work: Work, port: u16) {
             while back.len() < len {
                 let (received, more) = stream.recv(back).await;
                 back = more;
-                assert!(received.unwrap() > 0, "the echo is whole");
+                assert!(received.unwrap() > 0, "echo was truncated");
             }
-            assert!(back == bytes, "the echo is the same");
+            assert!(back == bytes, "echo differs from the sent bytes");
         }
-        // In the end a receive is dropped in flight, with the connection.
+        // Finish by dropping an in-flight receive together with its connection.
         work.take(1);
         drop_in_flight(stream.recv(BytesMut::with_capacity(100)), work.random.below(3)).await;
     }
 }
 
-/// One region of a file, written in place as a growing tail, read back, at times with dropped operations.
+/// Appends to one region of a file in place and reads it back, sometimes dropping operations in flight.
 async fn blocks(work: Work, file: File, arena: Arena, region: u64) {
     const LEN: usize = 64 * BLOCK;
     let start = region * u64::try_from(LEN).unwrap();
@@ -128,7 +130,7 @@ async fn blocks(work: Work, file: File, arena: Arena, region: u64) {
             let position = start + u64::try_from(lent.start()).unwrap();
             if work.random.below(8) == 0 {
                 drop_in_flight(file.write_range(lent, position), work.random.below(4)).await;
-                // The write may still be in flight: its blocks are free when its memory is.
+                // The write may still be in flight. Its blocks can be rewritten once it has released its memory.
                 while writer.is_shared() {
                     yield_now().await;
                 }
@@ -140,7 +142,7 @@ async fn blocks(work: Work, file: File, arena: Arena, region: u64) {
         work.take(1);
         drop_in_flight(file.read(start, 1 + work.random.index(stored.max(1))), work.random.below(3)).await;
         let read = file.read(start, stored).await.unwrap();
-        assert!(read == expected[..stored], "region {region} holds what was stored last");
+        assert!(read == expected[..stored], "region {region} must contain the last write");
         let lease = writer.lease(0..expected.len());
         if work.random.below(10) == 0 {
             let elsewhere = blocking(move || lease.iter().map(|byte| u64::from(*byte)).sum::<u64>()).await;
@@ -158,12 +160,12 @@ async fn questions(work: Work, other: Sender<Question>) {
         let (reply, answer) = oneshot();
         let value = work.random.below(1 << 40);
         match work.random.below(10) {
-            // An answer that nobody waits for.
+            // Drop the receiver while the response may be in flight.
             0 => {
                 other.send((value, reply)).await.unwrap();
                 drop_in_flight(answer, work.random.below(3)).await;
             }
-            // A question that may never be sent.
+            // Drop the send, so that the request may never be enqueued.
             1 => drop_in_flight(other.send((value, reply)), work.random.below(3)).await,
             _ => {
                 other.send((value, reply)).await.unwrap();
@@ -194,13 +196,13 @@ async fn names(work: Work, folder: PathBuf) {
         fs::replace_file(&path, content.clone()).await.unwrap();
         drop_in_flight(fs::read_file(&path), work.random.below(2)).await;
         assert_eq!(fs::read_file(&path).await.unwrap(), content);
-        // Opened by nobody: closed all the same.
+        // A file whose open is cancelled must still be closed.
         drop_in_flight(File::open(&path, OpenOptions::default()), work.random.below(2)).await;
         sleep(Duration::from_millis(1)).await;
     }
 }
 
-/// Numbered messages of plain threads: all of them, in order.
+/// Checks that all numbered messages from OS threads arrive in order.
 async fn foreign(mut receiver: Receiver<(usize, u64)>, expected: Vec<u64>) {
     let mut next = vec![0; expected.len()];
     let mut batch = Vec::new();
@@ -233,7 +235,7 @@ struct Part {
 async fn shard_main(part: Part) {
     let Part { work_ops, seed, folder, questions: asked, other, foreign: messages, foreign_expected, progress } = part;
     let random = Random::new(seed);
-    // Each kind has its share, in thousandths, and all are done at the same time.
+    // Each workload gets a share of the operations, in thousandths, and all workloads run concurrently.
     let share = |thousandths: u64| Work {
         left: Rc::new(Cell::new(work_ops * thousandths / 1000)),
         random: random.clone(),
@@ -245,7 +247,7 @@ async fn shard_main(part: Part) {
     let port = listener.local_addr().port();
     let accepting = spawn(Class::Foreground, async move {
         loop {
-            // Dropped in flight again and again, it loses no connection.
+            // Repeatedly cancelling the accept must not lose connections.
             if let Ok(accepted) = timeout(Duration::from_micros(200), listener.accept()).await {
                 spawn(Class::Foreground, serve_echo(accepted.unwrap().0)).detach();
             }
@@ -268,7 +270,7 @@ async fn shard_main(part: Part) {
         task.await;
     }
     drop(other);
-    // The other shard goes on asking until it is done.
+    // Keep serving until the other shard has sent all its requests.
     answering.await;
     accepting.cancel().await;
     file.close().await.unwrap();
@@ -317,12 +319,12 @@ fn nothing_is_lost_under_mixed_load() {
     }
     drop(progress);
     let begun = Instant::now();
-    // Ends when both shards have dropped their side.
+    // The channel disconnects when both shards have finished.
     loop {
         match progressed.recv_timeout(STALL) {
             Ok(()) => {}
             Err(mpsc::RecvTimeoutError::Disconnected) => break,
-            Err(mpsc::RecvTimeoutError::Timeout) => panic!("nothing was done for {STALL:?}"),
+            Err(mpsc::RecvTimeoutError::Timeout) => panic!("no progress for {STALL:?}"),
         }
     }
     shards.into_iter().for_each(sakia_io::ShardHandle::join);
@@ -337,13 +339,13 @@ fn plain_thread(thread: usize, sender: Sender<(usize, u64)>, count: u64) -> std:
         for value in 0..count {
             let mut message = (thread, value);
             while let Err(error) = sender.try_send(message) {
-                let TrySendError::Full(back) = error else { panic!("the shard receives to the end") };
+                let TrySendError::Full(back) = error else { panic!("the shard closed its mailbox early") };
                 message = back;
                 std::thread::yield_now();
             }
             gap = gap.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             if gap >> 60 == 0 {
-                // Long enough for the shard to fall asleep at times.
+                // Pause long enough for the shard to park occasionally.
                 std::thread::park_timeout(Duration::from_micros(gap >> 48 & 0xff));
             }
         }

@@ -1,6 +1,6 @@
-//! Records that only the slow store has, read in two ways: as a consumer gets them, and by plain GETs of their objects.
+//! Measures reads of records that exist only in tiered storage, both through a consumer and with raw GETs.
 //!
-//! The second says what the store gives to whoever just fetches: the first is measured by it.
+//! The raw GET throughput is the baseline against which the consumer's throughput is compared.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use crate::end_to_end::fetch;
 use crate::failure::Failure;
 use crate::wire::{Client, Leader};
 
-/// What was read, and in which time.
+/// A number of bytes and the time taken to transfer them.
 #[derive(Clone, Copy, Debug)]
 pub struct Amount {
     pub bytes: usize,
@@ -35,25 +35,28 @@ impl Amount {
         f64::from(u32::try_from(self.bytes / 1000).unwrap_or(u32::MAX)) / 1000.0
     }
 
-    /// MB per second.
+    /// Returns the throughput in MB/s.
     #[must_use]
     pub fn rate_mb(self) -> f64 {
         self.mb() / self.took.as_secs_f64()
     }
 }
 
-/// A consumer at a leader.
+/// The parameters of a consumer that reads from a partition leader.
 #[derive(Clone, Copy, Debug)]
 pub struct Consumer<'a> {
     pub client_id: &'a str,
     pub leader: Leader,
-    /// From an answer to the next fetch.
+    /// The delay between a fetch response and the next fetch request.
     pub pause: Duration,
-    /// Tells it to end early.
+    /// Stops the consumer early when set.
     pub stop: &'a AtomicBool,
 }
 
-/// Reads the only partition of a topic from its first offset up to `end`, as consumers do.
+/// Consumes a single-partition topic from offset 0 up to `end`.
+///
+/// # Errors
+/// Fails on a connection error or if a fetch returns an error code.
 pub fn consume(consumer: Consumer<'_>, topic: &str, end: i64) -> Result<Amount, Failure> {
     let mut client = Client::connect_as(consumer.client_id, consumer.leader.address)?;
     let (began, mut bytes, mut next) = (Instant::now(), 0, 0);
@@ -72,16 +75,19 @@ pub fn consume(consumer: Consumer<'_>, topic: &str, end: i64) -> Result<Amount, 
     Ok(Amount { bytes, took: began.elapsed() })
 }
 
-/// The slow store, as brokers have it.
+/// The location of, and credentials for, the brokers' tiered storage.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// `remote.log.storage.url`
+    /// The value of `remote.log.storage.url`.
     pub url: String,
-    /// The environment: keys.
+    /// The environment variables that supply credentials.
     pub variables: Vec<(String, String)>,
 }
 
-/// Gets all record objects whose names hold `folder`, so many at a time.
+/// Downloads every record object whose key contains `key_fragment`, with `concurrency` GETs in flight.
+///
+/// # Errors
+/// Fails if the store cannot be opened or a request fails.
 pub fn get(place: &Place, folder: &str, at_once: usize) -> Result<Amount, Failure> {
     let opened = open_all(&place.url, 1, &place.variables).map_err(|error| Failure::new(error.to_string()))?;
     let opened = opened.into_iter().next().expect("a URL names a bucket");
@@ -89,14 +95,14 @@ pub fn get(place: &Place, folder: &str, at_once: usize) -> Result<Amount, Failur
     let main = Box::new(move || {
         let getting: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
             let amount = get_all(Rc::new(opened.store), &opened.prefix, &folder, at_once).await;
-            // Whoever asked waits for it.
+            // The caller is blocked on this channel, so the send cannot fail.
             let _ = told.send(amount);
         });
         getting
     });
     let spec = ShardSpec { name: "getting".to_owned(), cpu: None };
-    let shard = Threads.start(spec, main).map_err(|error| Failure::of("starting a shard", error))?;
-    let amount = amount.recv().map_err(|_| Failure::new("reading the store ended without a result"))?;
+    let shard = Threads.start(spec, main).map_err(|error| Failure::of("failed to start shard", error))?;
+    let amount = amount.recv().map_err(|_| Failure::new("the download shard exited without a result"))?;
     shard.join();
     amount.map_err(|error| Failure::of(&place.url, error))
 }

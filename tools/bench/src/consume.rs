@@ -1,6 +1,6 @@
-//! `consume`: a topic from its start to the high watermarks of this moment, and how fast that was.
+//! The `consume` command, which reads a topic up to its current high watermarks and reports the throughput.
 //!
-//! `--direct` reads the bucket and not the brokers; `--verify` reads both ways and compares.
+//! `--direct` reads from the bucket instead of the brokers, and `--verify` reads from both and compares the results.
 
 use std::time::{Duration, Instant};
 
@@ -16,17 +16,18 @@ use crate::{Brokers, from_brokers, from_bucket};
 pub(crate) struct Arguments {
     #[command(flatten)]
     brokers: Brokers,
-    /// The topic
+    /// Topic to read
     topic: String,
-    /// Reads objects of this bucket (as in `remote.wal.storage.url`); keys come from the environment
+    /// Read from this bucket (a `remote.wal.storage.url` value) instead of the brokers, with credentials from the
+    /// environment
     #[arg(long, value_name = "URL")]
     direct: Option<String>,
-    /// Reads once more from the brokers; fails unless that gives the same
+    /// Also read from the brokers, and fail if the records differ
     #[arg(long, requires = "direct")]
     verify: bool,
 }
 
-/// Runs it and prints a line for each way.
+/// Runs the command and prints a summary for each source.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let mut client = arguments.brokers.connect()?;
     let logs = logs::of(&mut client, &arguments.topic)?;
@@ -40,8 +41,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let content = together(&read.contents);
     if content.records > 0 && read.from_brokers.records == content.records {
         return Err(Failure::new(
-            "no object there holds a record of this topic: compare the URL with remote.wal.storage.url, and look at \
-             remote.wal.storage.enable and remote.wal.retention.ms",
+            "found no WAL object with records of this topic: check that the URL matches \
+                 remote.wal.storage.url, and check remote.wal.storage.enable and remote.wal.retention.ms",
         ));
     }
     println!("bucket   {}", line(&content, took));
@@ -52,9 +53,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     if arguments.verify {
         let other = from_leaders(&logs)?;
         if other != content {
-            return Err(Failure::new("the bucket and the brokers give different records"));
+            return Err(Failure::new("records from the bucket and the brokers differ"));
         }
-        println!("both give the same");
+        println!("records from the bucket and the brokers match");
     }
     Ok(())
 }
@@ -72,7 +73,7 @@ fn together(contents: &[Content]) -> Content {
 
 fn line(content: &Content, took: Duration) -> String {
     let Content { records, bytes, hash } = content;
-    // Figures for people: what a double cannot hold is not seen.
+    // These rates are only for display, so the loss of precision does not matter.
     let per_second = |amount: u64| f64::from(u32::try_from(amount / 1000).unwrap_or(u32::MAX)) / took.as_secs_f64();
     format!(
         "{records} records, {bytes} bytes in {:.2} s: {:.1} MB/s, {:.0} thousand records/s; hash {hash:016x}",
@@ -82,13 +83,16 @@ fn line(content: &Content, took: Duration) -> String {
     )
 }
 
-/// Rule: R25. What was read is what it was only while no later leader has cut it: an unclean election does.
+/// Fails if a later leader truncated a log while it was being read, as an unclean election can (R25).
 fn check_still(before: &[Log], now: &[Log]) -> Result<(), Failure> {
     let cut = before.iter().find(|log| {
         let now = now.iter().find(|now| now.key == log.key);
         !now.is_some_and(|now| log.committed.is_begun_by(&now.committed))
     });
     cut.map_or(Ok(()), |log| {
-        Err(Failure::new(format!("{}-{} was cut while it was read; read it again", log.topic, log.key.partition)))
+        Err(Failure::new(format!(
+            "{}-{} was truncated during the read; run the command again",
+            log.topic, log.key.partition
+        )))
     })
 }

@@ -1,17 +1,17 @@
-//! What was read of a partition: how much, and a hash by which two ways of reading are compared. Pure.
+//! A digest of the records read from a partition, used to compare reads from brokers and from the bucket.
 //!
-//! Every batch is checked. The hash is taken over the headers of batches, which hold their offsets and the checksums of their records.
+//! Every batch is validated. The hash covers only batch headers, which include the offsets and the CRC of the records.
 
 use bytes::Bytes;
 use sakia_bench::failure::Failure;
 use sakia_protocol::batch::{HEADER_LEN, ScanEnd, scan};
 use sakia_protocol::ids::Offset;
 
-/// FNV-1a, 64 bits.
+/// The 64-bit FNV-1a offset basis.
 const HASH_START: u64 = 0xcbf2_9ce4_8422_2325;
 const HASH_FACTOR: u64 = 0x0000_0100_0000_01b3;
 
-/// One partition, or several together.
+/// The record count, byte count and hash of one or more partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Content {
     pub(crate) records: u64,
@@ -26,7 +26,7 @@ impl Default for Content {
 }
 
 impl Content {
-    /// Takes the batches from `from` on that end at or below `below`. Gives the offset after the last.
+    /// Adds the batches that end after `from` and at or before `below`, and returns the offset after the last one.
     pub(crate) fn take(&mut self, batches: &Bytes, from: Offset, below: Offset) -> Result<Offset, Failure> {
         let mut scanned = scan(batches);
         let mut next = from;
@@ -44,13 +44,13 @@ impl Content {
             self.mix(&batch.bytes[..HEADER_LEN]);
         }
         match scanned.finish() {
-            // A broker may send a part of the next batch.
+            // A fetch response may end with a partial batch.
             ScanEnd::Complete | ScanEnd::Torn { .. } => Ok(next),
             end => Err(Failure::of(format!("after offset {next}"), end)),
         }
     }
 
-    /// Partitions in their order.
+    /// Combines two digests. The hash depends on the order, so callers combine partitions in partition order.
     pub(crate) fn and(mut self, other: &Self) -> Self {
         self.records += other.records;
         self.bytes += other.bytes;
@@ -70,7 +70,7 @@ mod tests {
 
     use super::*;
 
-    /// A log of batches with one record each.
+    /// Builds a log with one single-record batch per value.
     fn log(values: &[&str]) -> Bytes {
         let placed = (0..).zip(values).map(|(offset, value)| {
             let mut batch = BatchBuilder::new(Compression::None);
@@ -83,14 +83,14 @@ mod tests {
 
     fn content(batches: &[Bytes], below: i64) -> (Content, i64) {
         let mut content = Content::default();
-        let next = batches
-            .iter()
-            .fold(Offset::ZERO, |next, bytes| content.take(bytes, next, Offset::new(below)).expect("it is right"));
+        let next = batches.iter().fold(Offset::ZERO, |next, bytes| {
+            content.take(bytes, next, Offset::new(below)).expect("batches are valid")
+        });
         (content, next.get())
     }
 
     #[test]
-    fn the_hash_is_of_what_stands_below_the_end_however_it_came() {
+    fn digest_is_independent_of_fetch_boundaries() {
         let whole = log(&["a", "b", "c", "d"]);
         let one = whole.len() / 4;
         let parts = [whole.slice(..one * 2), whole.slice(one..one * 3), whole.slice(one * 2..)];
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_records_are_refused() {
+    fn corrupt_batch_is_rejected() {
         let mut bytes = log(&["a", "b"]).to_vec();
         let last = bytes.len() - 1;
         bytes[last] ^= 1;

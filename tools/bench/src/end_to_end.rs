@@ -1,8 +1,7 @@
-//! From a record's send to its arrival at a consumer: one producer and one consumer of our own over plain sockets, paced so that
-//! every record stands alone.
+//! Measures produce-to-consume latency with one producer and one consumer, each on its own thread and connection.
 //!
-//! Two threads, two connections. A record is sent when its time has come and the one before it is acknowledged; each
-//! latency counts from the moment of its own send.
+//! Records are paced so that they do not overlap. Each is sent when it is due and the previous one has been
+//! acknowledged, and its latency is measured from its actual send time.
 
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -17,42 +16,45 @@ use crate::wire::{Client, Leader, address_of};
 
 const FETCH_WAIT_MS: i32 = 500;
 const FETCH_BYTES_MAX: i32 = 1 << 20;
-/// A record that is not there by then is lost.
+/// A record that has not been consumed within this time counts as lost.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(30);
 
-/// Where the consumer reads.
+/// The replica that the consumer fetches from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadAt {
     Leader,
-    /// Where the leader sends a consumer in the follower's zone (`client.rack`, KIP-392).
+    /// The preferred read replica for a consumer whose `client.rack` matches the follower's rack (KIP-392).
     Follower,
 }
 
-/// One run.
+/// The parameters of one latency run.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Sent before those that count.
+    /// The number of warm-up records, which are not measured.
     pub warm_up: usize,
-    /// Records that count.
+    /// The number of measured records.
     pub records: usize,
     pub record_bytes: usize,
-    /// From one send to the next.
+    /// The interval between sends.
     pub every: Duration,
-    /// 1 or -1, as on the wire.
+    /// The `acks` value of the produce requests: 1 or -1.
     pub acks: i16,
     pub read_at: ReadAt,
 }
 
-/// Latencies of the records that count, in the order in which they were sent.
+/// The latencies of the measured records, in send order.
 #[derive(Debug)]
 pub struct Latencies {
-    /// To the producer's answer.
+    /// The time from send to the produce response.
     pub acknowledged: Vec<Duration>,
-    /// To the consumer.
+    /// The time from send to receipt by the consumer.
     pub consumed: Vec<Duration>,
 }
 
-/// Runs to the end; the topic must be empty.
+/// Runs the benchmark on `topic`, which must be empty.
+///
+/// # Errors
+/// Fails on a connection or broker error, or if a record gets an unexpected offset or never arrives.
 pub fn run(leader: Leader, topic: &str, pace: Pace) -> Result<Latencies, Failure> {
     let total = pace.warm_up + pace.records;
     let mut producer = Client::connect(leader.address)?;
@@ -72,14 +74,14 @@ pub fn run(leader: Leader, topic: &str, pace: Pace) -> Result<Latencies, Failure
     })
 }
 
-/// Asks the leader from the follower's zone, and goes where it says.
+/// Fetches from the leader with the follower's rack and connects to the preferred read replica that it returns.
 fn at_follower(leader: Leader, topic: &str) -> Result<Client, Failure> {
     let mut client = Client::connect(leader.address)?;
     let metadata = client.metadata_of(topic)?;
     let partition = metadata.topics.first().and_then(|topic| topic.partitions.first());
     let follows = |node: i32| node != leader.node && partition.is_some_and(|row| row.replica_nodes.contains(&node));
     let follower = metadata.brokers.iter().find(|broker| follows(broker.node_id));
-    let follower = follower.ok_or_else(|| Failure::new(format!("nobody follows {topic}")))?;
+    let follower = follower.ok_or_else(|| Failure::new(format!("{topic} has no follower")))?;
     let request = FetchRequest { rack_id: follower.rack.clone().unwrap_or_default(), ..fetch(topic, 0) };
     let deadline = Instant::now() + ARRIVES_WITHIN;
     while Instant::now() < deadline {
@@ -89,12 +91,15 @@ fn at_follower(leader: Leader, topic: &str) -> Result<Client, Failure> {
             Some((0, sent_to)) if sent_to == follower.node_id => {
                 return Client::connect(address_of(&follower.host, follower.port)?);
             }
-            // It has not heard of the follower yet.
+            // The leader has not heard from the follower yet, so retry.
             Some((0, _)) => {}
-            refused => return Err(Failure::new(format!("fetch of {topic} with a rack: {refused:?}"))),
+            result => return Err(Failure::new(format!("rack-aware fetch of {topic} failed: {result:?}"))),
         }
     }
-    Err(Failure::new(format!("the leader of {topic} sends nobody to broker {}", follower.node_id)))
+    Err(Failure::new(format!(
+        "the leader of {topic} did not return broker {} as the preferred read replica",
+        follower.node_id
+    )))
 }
 
 struct Sent {
@@ -107,7 +112,7 @@ fn produce(producer: &mut Client, topic: &str, pace: Pace, total: usize) -> Resu
     let mut sent = Vec::with_capacity(total);
     let begin = Instant::now();
     for number in 0..total {
-        let due = begin + pace.every * u32::try_from(number).expect("few records");
+        let due = begin + pace.every * u32::try_from(number).expect("record count fits in u32");
         thread::sleep(due.saturating_duration_since(Instant::now()));
         let request = request_of(topic, &[&value], pace.acks);
         let at = Instant::now();
@@ -121,12 +126,15 @@ fn produce(producer: &mut Client, topic: &str, pace: Pace, total: usize) -> Resu
     Ok(sent)
 }
 
-/// Sends one batch, and gives its offset.
+/// Sends one batch and returns its base offset.
 pub(crate) fn send(producer: &mut Client, request: &ProduceRequest) -> Result<i64, Failure> {
     let response = producer.ask(request)?;
     match response.responses.first().and_then(|topic| topic.partition_responses.first()) {
         Some(row) if row.error_code == 0 => Ok(row.base_offset),
-        row => Err(Failure::new(format!("a batch was refused with error {}", row.map_or(-1, |row| row.error_code)))),
+        row => Err(Failure::new(format!(
+            "produce request failed with error code {}",
+            row.map_or(-1, |row| row.error_code)
+        ))),
     }
 }
 
@@ -146,19 +154,19 @@ pub(crate) fn request_of(topic: &str, values: &[&[u8]], acks: i16) -> ProduceReq
     ProduceRequest { acks, timeout_ms: 30_000, topic_data: vec![topic], ..Default::default() }
 }
 
-/// For timestamps of records.
+/// Returns the current time in milliseconds since the Unix epoch, for record timestamps.
 #[must_use]
 pub fn wall_clock_ms() -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(now.as_millis()).expect("the year is below 292 million")
+    i64::try_from(now.as_millis()).expect("timestamp fits in i64")
 }
 
-/// When each offset below `total` arrived.
+/// Consumes `total` records and returns the arrival time of each offset.
 fn consume(consumer: &mut Client, topic: &str, total: usize) -> Result<Vec<Instant>, Failure> {
     let mut arrived = Vec::with_capacity(total);
     let mut latest = Instant::now();
     while arrived.len() < total {
-        let next = i64::try_from(arrived.len()).expect("few records");
+        let next = i64::try_from(arrived.len()).expect("record count fits in i64");
         let response = consumer.ask(&fetch(topic, next))?;
         let at = Instant::now();
         let answer = response.responses.first().and_then(|topic| topic.partitions.first());
@@ -180,7 +188,7 @@ fn consume(consumer: &mut Client, topic: &str, total: usize) -> Result<Vec<Insta
     Ok(arrived)
 }
 
-/// What a consumer with Kafka's `max.partition.fetch.bytes` asks for.
+/// Builds a fetch request for partition 0 with Kafka's default `max.partition.fetch.bytes`.
 pub(crate) fn fetch(topic: &str, offset: i64) -> FetchRequest {
     let partition = FetchPartition { fetch_offset: offset, partition_max_bytes: FETCH_BYTES_MAX, ..Default::default() };
     let fetched = FetchTopic { topic: topic.to_owned(), partitions: vec![partition], ..Default::default() };

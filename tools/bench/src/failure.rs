@@ -1,8 +1,9 @@
-//! Why a run ended early: one sentence for the person who started it.
+//! The error type of benchmark runs.
 
 use std::fmt;
 
-/// A run fails as a whole: nobody below `main` treats one failure unlike another.
+/// A fatal benchmark error with a one-line message. It has no variants, because every error ends the run in the same
+/// way.
 #[derive(Debug)]
 pub struct Failure(String);
 
@@ -11,7 +12,7 @@ impl Failure {
         Self(why.into())
     }
 
-    /// `what`: what was tried.
+    /// Creates an error with the message `context: error`.
     pub fn of(what: impl fmt::Display, error: impl fmt::Display) -> Self {
         Self(format!("{what}: {error}"))
     }

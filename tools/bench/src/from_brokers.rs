@@ -1,4 +1,4 @@
-//! Reads logs from their leaders, as any consumer does.
+//! Reads partitions from their leaders with ordinary fetch requests.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,15 +15,15 @@ use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use crate::content::Content;
 use crate::logs::Log;
 
-/// Connections at a time, a partition each.
+/// The maximum number of partitions read concurrently, each on its own connection.
 const READERS_MAX: usize = 8;
 const FETCH_WAIT_MS: i32 = 500;
 const FETCH_BYTES: i32 = 8 << 20;
 
-/// All logs, each to its high watermark, in their order.
+/// Reads every partition up to its high watermark and returns the digests in the order of `logs`.
 pub(crate) fn read(logs: &[Log]) -> Result<Vec<Content>, Failure> {
     let left: Mutex<VecDeque<usize>> = Mutex::new((0..logs.len()).collect());
-    let next = || left.lock().expect("no holder of this lock panics").pop_front();
+    let next = || left.lock().expect("lock is not poisoned").pop_front();
     let read_some = || {
         let mut read = Vec::new();
         while let Some(number) = next() {
@@ -47,7 +47,7 @@ pub(crate) fn read(logs: &[Log]) -> Result<Vec<Content>, Failure> {
     })
 }
 
-/// These offsets of one log.
+/// Fetches a range of offsets from one partition and adds the batches to `content`.
 pub(crate) fn read_range(
     client: &mut Client,
     log: &Log,
@@ -59,7 +59,10 @@ pub(crate) fn read_range(
         let records = fetch(client, log, next)?;
         let after = content.take(&records, next, offsets.end)?;
         if after == next {
-            return Err(Failure::new(format!("{}-{} gives nothing at offset {next}", log.topic, log.key.partition)));
+            return Err(Failure::new(format!(
+                "{}-{} returned no records at offset {next}",
+                log.topic, log.key.partition
+            )));
         }
         next = after;
     }

@@ -1,6 +1,8 @@
-//! Reads logs straight from the cluster's buckets; brokers are asked only for what no object holds.
+//! Reads partitions directly from the cluster's buckets, and fetches from brokers only the offsets that no object
+//! contains.
 //!
-//! Path: a shard of its own reads objects (`sakia_remote::store::direct`) → a bounded queue → this thread checks and counts.
+//! A dedicated shard downloads objects with `sakia_remote::store::direct` and passes them through a bounded queue to
+//! the calling thread, which validates and counts them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,16 +21,16 @@ use crate::content::Content;
 use crate::from_brokers::read_range;
 use crate::logs::Log;
 
-/// Pieces that wait to be checked. At the bound the bucket is not read on.
+/// The capacity of the queue of downloaded pieces. Downloading pauses while it is full.
 const QUEUE_MAX: usize = 64;
-/// Threads of the bucket's client.
+/// The number of threads of the object store client.
 const STORE_THREADS: usize = 1;
 
-/// What was read, and what it took.
+/// The result of a direct read and the requests that it needed.
 pub(crate) struct DirectRead {
-    /// In the order of the logs.
+    /// One digest per partition, in the order of the input.
     pub(crate) contents: Vec<Content>,
-    /// What of it came from brokers.
+    /// The share of the records that was fetched from brokers.
     pub(crate) from_brokers: Content,
     pub(crate) gets: u64,
     pub(crate) lists: u64,
@@ -40,7 +42,7 @@ enum Told {
     Done(Result<(), StoreError>),
 }
 
-/// All logs, each to its high watermark.
+/// Reads every partition up to its high watermark.
 pub(crate) fn read(url: &str, logs: &[Log]) -> Result<DirectRead, Failure> {
     let variables: Vec<(String, String)> = std::env::vars().collect();
     let buckets = open_all(url, STORE_THREADS, &variables).map_err(|error| Failure::new(error.to_string()))?;
@@ -53,7 +55,7 @@ pub(crate) fn read(url: &str, logs: &[Log]) -> Result<DirectRead, Failure> {
             for bucket in buckets {
                 stores.push(Rc::new(bucket.store));
             }
-            // Whoever listened may have failed.
+            // The send fails if the receiving thread has already returned an error.
             let pass = |key, piece| drop(told.send(Told::Piece(key, piece)));
             let done = direct::read(&stores, &prefix, wanted, pass).await;
             let _ = told.send(Told::Done(done));
@@ -61,15 +63,15 @@ pub(crate) fn read(url: &str, logs: &[Log]) -> Result<DirectRead, Failure> {
         reading
     });
     let spec = ShardSpec { name: "direct".to_owned(), cpu: None };
-    let shard = Threads.start(spec, main).map_err(|error| Failure::of("starting a shard", error))?;
+    let shard = Threads.start(spec, main).map_err(|error| Failure::of("failed to start shard", error))?;
     let mut taking = Taking::new(logs);
     let done = loop {
-        match pieces.recv().map_err(|_| Failure::new("reading the bucket ended without a result"))? {
+        match pieces.recv().map_err(|_| Failure::new("the download shard exited without a result"))? {
             Told::Piece(key, piece) => taking.take(key, piece)?,
             Told::Done(done) => break done,
         }
     };
-    done.map_err(|error| Failure::of("the bucket", error))?;
+    done.map_err(|error| Failure::of("failed to read the bucket", error))?;
     shard.join();
     let counts = counters.counts();
     Ok(DirectRead {
@@ -83,7 +85,7 @@ pub(crate) fn read(url: &str, logs: &[Log]) -> Result<DirectRead, Failure> {
 
 struct Taking<'a> {
     logs: &'a [Log],
-    /// Next offset and content of each log.
+    /// The next expected offset and the digest of each partition.
     read: Vec<(Offset, Content)>,
     from_brokers: Content,
 }
@@ -95,7 +97,8 @@ impl<'a> Taking<'a> {
     }
 
     fn take(&mut self, key: PartitionKey, piece: Piece) -> Result<(), Failure> {
-        let number = self.logs.binary_search_by_key(&key, |log| log.key).expect("only these logs are read");
+        let number =
+            self.logs.binary_search_by_key(&key, |log| log.key).expect("piece belongs to a requested partition");
         let log = &self.logs[number];
         let (next, content) = &mut self.read[number];
         match piece {
@@ -114,7 +117,12 @@ impl<'a> Taking<'a> {
     fn finish(&self) -> Result<Vec<Content>, Failure> {
         let whole = |(log, (next, content)): (&Log, &(Offset, Content))| {
             let end = log.committed.high_watermark;
-            let missing = || Failure::new(format!("{}-{} ends at {next}, not at {end}", log.topic, log.key.partition));
+            let missing = || {
+                Failure::new(format!(
+                    "read of {}-{} ended at offset {next}, expected {end}",
+                    log.topic, log.key.partition
+                ))
+            };
             if *next >= end { Ok(*content) } else { Err(missing()) }
         };
         self.logs.iter().zip(&self.read).map(whole).collect()

@@ -1,4 +1,4 @@
-//! `e2e`: how long a record takes from its producer to a consumer, each sent when the one before is acknowledged.
+//! The `e2e` command, which measures produce-to-consume latency with one record in flight at a time.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::Brokers;
 
 const WARM_UP: usize = 20;
 
-/// Words for whom an acknowledgement waits.
+/// The accepted values of `--acks`.
 pub(crate) const ACKS: [&str; 2] = ["1", "all"];
 
 /// Arguments of `e2e`.
@@ -18,26 +18,26 @@ pub(crate) const ACKS: [&str; 2] = ["1", "all"];
 pub(crate) struct Arguments {
     #[command(flatten)]
     brokers: Brokers,
-    /// A topic that does not exist yet: it is created, with one partition on two brokers
+    /// Topic to create, with one partition and two replicas. It must not exist yet
     topic: String,
-    /// Records that count
+    /// Number of records to measure
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     records: u32,
-    /// Bytes of each
+    /// Size of each record in bytes
     #[arg(long, default_value_t = 1600, value_parser = clap::value_parser!(u32).range(1..=900_000))]
     record_bytes: u32,
-    /// Milliseconds from one to the next
+    /// Interval between records in milliseconds
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=60_000))]
     every: u64,
-    /// Whom an acknowledgement waits for
+    /// Producer `acks` setting
     #[arg(long, default_value = "all", value_parser = ACKS)]
     acks: String,
-    /// The consumer has the `client.rack` of the follower, and reads there
+    /// Consume from the follower by setting `client.rack` to its rack
     #[arg(long)]
     follower: bool,
 }
 
-/// Runs it and prints quantiles.
+/// Runs the command and prints latency percentiles.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let mut client = arguments.brokers.connect()?;
     client.create_topic(&arguments.topic, &[])?;
@@ -57,12 +57,12 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     Ok(())
 }
 
-/// As on the wire.
+/// Converts an `--acks` value to its wire value.
 pub(crate) fn acks_of(word: &str) -> i16 {
     if word == "all" { -1 } else { 1 }
 }
 
-/// A line for people.
+/// Sorts `latencies` and formats their p50, p99 and maximum.
 pub(crate) fn quantiles(latencies: &mut [Duration]) -> String {
     latencies.sort_unstable();
     let last = latencies.len().saturating_sub(1);

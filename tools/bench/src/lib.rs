@@ -1,7 +1,10 @@
-//! Load and figures over Kafka's protocol: what `sakia-bench` and `perf` have in common.
+//! Load generation and measurement over the Kafka protocol, shared by `sakia-bench` and `perf`.
 //!
-//! [`wire`] is a small blocking client; [`end_to_end`] times single records from producer to consumer; [`cold`] reads what only the slow
-//! store has; [`steady`] keeps a rate; every failure is one sentence ([`failure`]).
+//! - [`wire`] is a small blocking Kafka client.
+//! - [`end_to_end`] measures produce-to-consume latency.
+//! - [`cold`] measures reads from tiered storage.
+//! - [`steady`] produces at a constant rate.
+//! - [`error`] defines the shared error type.
 
 pub mod cold;
 pub mod end_to_end;

@@ -1,6 +1,7 @@
-//! What the leaders of a topic say of its logs: where they begin, what is committed, which leadership wrote what.
+//! Queries partition leaders for the log start offset, high watermark and leader epoch history.
 //!
-//! Rule: R25. Only a leader of the current epoch is believed: each question names the epoch, and others refuse it.
+//! Every request carries the current leader epoch, so a stale leader rejects it instead of returning outdated offsets
+//! (R25).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,13 +19,14 @@ use sakia_protocol::messages::offset_for_leader_epoch::{
 };
 use sakia_remote::direct::Committed;
 
-/// How long a broker may take until it leads what the metadata says: it opens the logs of a new topic first.
+/// How long to retry `NOT_LEADER_OR_FOLLOWER`. A broker opens the logs of a new topic only after the metadata names it
+/// as leader.
 const BEGINS_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// A consumer, to leaders.
+/// The `replica_id` that identifies a consumer.
 const CONSUMER: i32 = -1;
 
-/// One partition.
+/// A partition, its leader's address and its committed offset range.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     pub(crate) topic: String,
@@ -33,17 +35,17 @@ pub(crate) struct Log {
     pub(crate) committed: Committed,
 }
 
-/// All partitions of a topic, in order.
+/// Describes all partitions of a topic, in partition order.
 pub(crate) fn of(client: &mut Client, topic: &str) -> Result<Vec<Log>, Failure> {
     let metadata = client.metadata_of(topic)?;
-    let found = metadata.topics.first().ok_or_else(|| Failure::new(format!("nobody knows the topic {topic}")))?;
+    let found = metadata.topics.first().ok_or_else(|| Failure::new(format!("unknown topic {topic}")))?;
     check(found.error_code, topic)?;
     let mut clients: BTreeMap<i32, Client> = BTreeMap::new();
     let mut logs = Vec::new();
     for row in &found.partitions {
         let place = format!("{topic}-{}", row.partition_index);
         let broker = metadata.brokers.iter().find(|broker| broker.node_id == row.leader_id);
-        let broker = broker.ok_or_else(|| Failure::new(format!("{place} has no leader now")))?;
+        let broker = broker.ok_or_else(|| Failure::new(format!("{place} has no leader")))?;
         let leader = address_of(&broker.host, broker.port)?;
         let client = match clients.remove(&row.leader_id) {
             Some(client) => client,
@@ -52,7 +54,7 @@ pub(crate) fn of(client: &mut Client, topic: &str) -> Result<Vec<Log>, Failure> 
         let client = clients.entry(row.leader_id).or_insert(client);
         let asked = Asked { topic, partition: row.partition_index, leader_epoch: row.leader_epoch };
         let partition = PartitionIndex::from_wire(row.partition_index)
-            .ok_or_else(|| Failure::new(format!("{place} has no such number")))?;
+            .ok_or_else(|| Failure::new(format!("{place} has an invalid partition index")))?;
         let key = PartitionKey { topic_id: found.topic_id, partition };
         logs.push(Log { topic: topic.to_owned(), key, leader, committed: asked.committed(client)? });
     }
@@ -60,7 +62,7 @@ pub(crate) fn of(client: &mut Client, topic: &str) -> Result<Vec<Log>, Failure> 
     Ok(logs)
 }
 
-/// A partition, to its leader of this epoch.
+/// Identifies a partition and its current leader epoch in offset requests.
 #[derive(Clone, Copy)]
 struct Asked<'a> {
     topic: &'a str,
@@ -104,7 +106,7 @@ impl Asked<'_> {
         }
     }
 
-    /// The last leadership up to `epoch` that wrote something, and where it ended; `None` if there is none.
+    /// Returns the latest leader epoch up to `epoch` that has records, with its end offset, or `None` if there is none.
     fn end_of(self, client: &mut Client, epoch: i32) -> Result<Option<(LeaderEpoch, Offset)>, Failure> {
         if epoch < 0 {
             return Ok(None);
@@ -123,7 +125,7 @@ impl Asked<'_> {
     }
 
     fn silent(self) -> Failure {
-        Failure::new(format!("the leader of {}-{} says nothing of it", self.topic, self.partition))
+        Failure::new(format!("the leader of {}-{} returned no offset for it", self.topic, self.partition))
     }
 }
 

@@ -1,7 +1,7 @@
-//! `sakia-bench`: how fast a topic is read, from brokers or straight from the bucket, and how long a record takes.
+//! `sakia-bench` measures produce throughput, consume throughput and end-to-end latency.
 //!
-//! Reading order: `consume`, `logs` (what leaders say of a topic), `from_brokers` and `from_bucket` (the two ways), `content` (what both must
-//! agree on), `produce`, `latency`.
+//! `produce`, `consume` and `latency` implement the commands. `logs` queries leaders for offsets, `from_brokers` and
+//! `from_bucket` are the two read paths, and `content` computes the digest on which both must agree.
 
 mod consume;
 mod content;
@@ -21,7 +21,7 @@ use sakia_bench::wire::Client;
 #[command(
     name = "sakia-bench",
     version,
-    about = "Writes and reads topics, from brokers or straight from the bucket, and says how fast"
+    about = "Benchmark producing to a topic and consuming from its brokers or directly from the bucket"
 )]
 struct Cli {
     #[command(subcommand)]
@@ -30,18 +30,18 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Reads a topic from its start to its high watermarks
+    /// Read a topic from its log start offsets to its high watermarks
     Consume(consume::Arguments),
-    /// Writes to all partitions of a topic
+    /// Write records to the partitions of a topic
     Produce(produce::Arguments),
-    /// Times records that are sent one by one, from producer to consumer
+    /// Measure produce-to-consume latency, one record at a time
     E2e(latency::Arguments),
 }
 
-/// Whom to ask first.
+/// Options for connecting to the cluster.
 #[derive(Args)]
 struct Brokers {
-    /// Brokers to ask first, each in turn until one answers
+    /// Bootstrap brokers, tried in order until one accepts the connection
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', default_value = "127.0.0.1:9092,127.0.0.1:9192")]
     bootstrap_server: Vec<String>,
 }

@@ -1,7 +1,7 @@
-//! `produce`: batches to all partitions of a topic, over some connections with one request under way on each.
+//! The `produce` command, which writes batches to a topic over several connections with one request in flight on each.
 //!
-//! For data to read, and for comparing settings of a cluster. What a client library reaches that pipelines its requests is shown by
-//! kafka-producer-perf-test, which works with Sakia as it is.
+//! Use it to create test data or to compare cluster configurations. To measure a pipelining client, use
+//! `kafka-producer-perf-test`, which works with Sakia unchanged.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -27,26 +27,26 @@ const TIMEOUT_MS: i32 = 30_000;
 pub(crate) struct Arguments {
     #[command(flatten)]
     brokers: Brokers,
-    /// A topic that exists
+    /// Existing topic to write to
     topic: String,
-    /// Records in all
+    /// Total number of records
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000_000))]
     records: u64,
-    /// Bytes of each
+    /// Size of each record in bytes
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=900_000))]
     record_bytes: u32,
-    /// Records in a batch, which is a request
+    /// Records per batch; each request carries one batch
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     batch_records: u64,
-    /// Connections; each writes to one partition
+    /// Number of connections; each writes to one partition
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=256))]
     connections: u16,
-    /// Whom an acknowledgement waits for
+    /// Producer `acks` setting
     #[arg(long, default_value = "all", value_parser = ACKS)]
     acks: String,
 }
 
-/// Runs it and prints what was acknowledged.
+/// Runs the command and prints throughput and latency.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let logs = logs::of(&mut arguments.brokers.connect()?, &arguments.topic)?;
     let left = AtomicU64::new(arguments.records);
@@ -74,7 +74,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Sends batches while records are left; how long each took.
+/// Sends batches until no records remain, and returns the latency of each request.
 fn write(arguments: &Arguments, log: &Log, left: &AtomicU64) -> Result<Vec<Duration>, Failure> {
     let mut client = Client::connect(log.leader)?;
     let mut latencies = Vec::new();
@@ -97,7 +97,7 @@ fn write(arguments: &Arguments, log: &Log, left: &AtomicU64) -> Result<Vec<Durat
     Ok(latencies)
 }
 
-/// Records that differ from each other, of letters that compress to about half.
+/// Builds a batch of distinct pseudorandom records that compress to about half their size.
 fn batch(seed: u64, records: u64, record_bytes: u32) -> Bytes {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut letter = || {

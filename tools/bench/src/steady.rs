@@ -1,7 +1,8 @@
-//! A load that comes evenly, as the sum of many producers does, and takes little of the machine that it is measured on.
+//! Generates a constant produce rate, like the aggregate of many producers, at little CPU cost to the machine under
+//! test.
 //!
-//! One connection, acks=1, the same batch again and again, each at its own moment. After an answer that was late the next ones follow at
-//! once, until the rate is kept again.
+//! It sends the same batch on a fixed schedule over one connection with `acks=1`. After a slow response, it sends
+//! without delay until it has caught up with the schedule.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -12,18 +13,22 @@ use crate::end_to_end::{letters, request_of, send};
 use crate::failure::Failure;
 use crate::wire::{Client, Leader};
 
-/// As in KIP-1176's test.
+/// The record size used in the KIP-1176 benchmark.
 const RECORD_BYTES: usize = 2_000;
-/// What fits Kafka's default `batch.size`.
+/// The number of records that fit in Kafka's default `batch.size`.
 const BATCH_RECORDS: usize = 8;
 const BATCH_BYTES: usize = BATCH_RECORDS * RECORD_BYTES;
 
-/// Writes so many MB of values a second, at least one, to the only partition of a topic until it is told to stop.
+/// Produces `rate_mb` MB/s of record values to a single-partition topic until `stop` is set. `rate_mb` must be at least
+/// 1.
+///
+/// # Errors
+/// Fails on a connection error or if a produce request returns an error code.
 pub fn produce(leader: Leader, topic: &str, rate_mb: u32, stop: &AtomicBool) -> Result<Amount, Failure> {
     let mut client = Client::connect(leader.address)?;
     client.wait_for_leadership(topic)?;
     let request = request_of(topic, &[&letters(RECORD_BYTES)[..]; BATCH_RECORDS], 1);
-    // A MB a second is a byte a microsecond.
+    // 1 MB/s is one byte per microsecond.
     let every = Duration::from_micros(u64::try_from(BATCH_BYTES).expect("usize fits u64")) / rate_mb;
     let began = Instant::now();
     let (mut due, mut bytes) = (began, 0);

@@ -1,6 +1,8 @@
-//! A small blocking client: the same for every broker, so that what differs is the broker.
+//! A small blocking Kafka client. Benchmarks use it for every broker implementation, so that results differ only by
+//! broker.
 //!
-//! Versions are fixed at ones that name topics (Produce 9, Fetch 12): Apache Kafka 4.3 and Sakia know all of them.
+//! It uses fixed API versions that identify topics by name (Produce v9, Fetch v12). Both Apache Kafka 4.3 and Sakia
+//! support them.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -18,19 +20,19 @@ use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, 
 
 use crate::failure::Failure;
 
-/// For connecting and for each answer.
+/// The timeout for connecting, for each response and for each `wait_*` method.
 const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// One connection, one request at a time.
+/// A connection to one broker with one request in flight at a time.
 pub struct Client {
     stream: TcpStream,
     client_id: String,
     correlation_id: i32,
 }
 
-/// Where a partition is led.
+/// The broker that leads a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Leader {
     pub node: i32,
@@ -38,11 +40,18 @@ pub struct Leader {
 }
 
 impl Client {
+    /// Connects with the `client.id` `sakia-bench`.
+    ///
+    /// # Errors
+    /// Fails if the connection cannot be established.
     pub fn connect(address: SocketAddr) -> Result<Self, Failure> {
         Self::connect_as("sakia-bench", address)
     }
 
-    /// Connects as a client of this `client.id`.
+    /// Connects with the given `client.id`.
+    ///
+    /// # Errors
+    /// Fails if the connection cannot be established.
     pub fn connect_as(client_id: &str, address: SocketAddr) -> Result<Self, Failure> {
         let failed = |error: std::io::Error| Failure::of(address, error);
         let stream = TcpStream::connect_timeout(&address, PATIENCE).map_err(failed)?;
@@ -50,9 +59,12 @@ impl Client {
         Ok(Self { stream, client_id: client_id.to_owned(), correlation_id: 0 })
     }
 
-    /// Connects to `host:port`.
+    /// Resolves `host:port` and connects to the first address that accepts.
+    ///
+    /// # Errors
+    /// Fails if the name does not resolve or no address accepts the connection.
     pub fn reach(address: &str) -> Result<Self, Failure> {
-        let mut last = Failure::new(format!("{address} has no address"));
+        let mut last = Failure::new(format!("{address} did not resolve to any address"));
         for socket in address.to_socket_addrs().map_err(|error| Failure::of(address, error))? {
             match Self::connect(socket) {
                 Ok(client) => return Ok(client),
@@ -62,7 +74,10 @@ impl Client {
         Err(last)
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for its response.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, a timeout or a malformed response. Error codes inside the response are not checked.
     pub fn ask<R: Request>(&mut self, request: &R) -> Result<R::Response, Failure> {
         let failed = |why: &dyn std::fmt::Display| Failure::of(R::KEY.name(), why);
         let version = version(R::KEY);
@@ -79,7 +94,7 @@ impl Client {
         let mut reader = Reader::new(&answer);
         let correlation_id = decode_response_header(&mut reader, R::KEY, version).map_err(|error| failed(&error))?;
         if correlation_id != self.correlation_id {
-            return Err(failed(&"the answer belongs to another request"));
+            return Err(failed(&"response has the wrong correlation ID"));
         }
         let response = R::Response::decode(&mut reader, version).map_err(|error| failed(&error))?;
         reader.end().map_err(|error| failed(&error))?;
@@ -91,14 +106,17 @@ impl Client {
         self.stream.read_exact(&mut length)?;
         let length = usize::try_from(i32::from_be_bytes(length)).unwrap_or(usize::MAX);
         if length > ANSWER_BYTES_MAX {
-            return Err(std::io::Error::other(format!("an answer of {length} bytes")));
+            return Err(std::io::Error::other(format!("response of {length} bytes is too large")));
         }
         let mut frame = vec![0; length];
         self.stream.read_exact(&mut frame)?;
         Ok(Bytes::from(frame))
     }
 
-    /// Creates a topic of one partition on two brokers.
+    /// Creates a topic with one partition and replication factor 2.
+    ///
+    /// # Errors
+    /// Fails if the request fails or the broker rejects the topic.
     pub fn create_topic(&mut self, name: &str, configs: &[(&str, &str)]) -> Result<(), Failure> {
         let config = |(name, value): &(&str, &str)| CreatableTopicConfig {
             name: (*name).to_owned(),
@@ -115,13 +133,16 @@ impl Client {
         for result in self.ask(&request)?.topics {
             if result.error_code != 0 {
                 let why = result.error_message.unwrap_or_default();
-                return Err(Failure::new(format!("topic {name} was not created: error {} {why}", result.error_code)));
+                return Err(Failure::new(format!("failed to create topic {name}: error {} {why}", result.error_code)));
             }
         }
         Ok(())
     }
 
-    /// Waits until the only partition of a topic has a leader and two replicas in sync.
+    /// Waits until a single-partition topic has a leader and two in-sync replicas, and returns the leader.
+    ///
+    /// # Errors
+    /// Fails if a request fails or the wait times out.
     pub fn leader_of(&mut self, topic: &str) -> Result<Leader, Failure> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -135,21 +156,31 @@ impl Client {
         }
     }
 
-    /// Waits until the asked broker leads the only partition of a topic: it opens the log after the metadata names it.
+    /// Waits until the connected broker serves a single-partition topic as leader, which happens shortly after the
+    /// metadata names it.
+    ///
+    /// # Errors
+    /// Fails if a request fails or the wait times out.
     pub fn wait_for_leadership(&mut self, topic: &str) -> Result<(), Failure> {
         let deadline = Instant::now() + PATIENCE;
         loop {
             match self.offset(topic, LATEST)? {
                 (0, _) => return Ok(()),
                 (error, _) if Instant::now() > deadline => {
-                    return Err(Failure::new(format!("{topic} is not led where the metadata says (error {error})")));
+                    return Err(Failure::new(format!(
+                        "timed out waiting for the broker to become leader of {topic} (error {error})"
+                    )));
                 }
                 _ => std::thread::sleep(LOOK_EVERY),
             }
         }
     }
 
-    /// First offset of the only partition on its leader's disk: what lies below is in the slow store alone. To be asked at the leader.
+    /// Returns the local log start offset of a single-partition topic. Earlier offsets exist only in tiered storage.
+    /// The client must be connected to the leader.
+    ///
+    /// # Errors
+    /// Fails if the request fails or returns an error code.
     pub fn local_start(&mut self, topic: &str) -> Result<i64, Failure> {
         match self.offset(topic, EARLIEST_LOCAL)? {
             (0, offset) => Ok(offset),
@@ -157,19 +188,25 @@ impl Client {
         }
     }
 
-    /// What names of a topic's objects hold.
+    /// Returns a topic's ID, which appears in the keys of its objects.
+    ///
+    /// # Errors
+    /// Fails if the request fails or the response contains no topic.
     pub fn topic_id(&mut self, topic: &str) -> Result<Uuid, Failure> {
         let answer = self.metadata_of(topic)?;
-        answer.topics.first().map(|topic| topic.topic_id).ok_or_else(|| Failure::new(format!("there is no {topic}")))
+        answer.topics.first().map(|topic| topic.topic_id).ok_or_else(|| Failure::new(format!("unknown topic {topic}")))
     }
 
-    /// The brokers, and one topic.
+    /// Fetches metadata for all brokers and one topic.
+    ///
+    /// # Errors
+    /// Fails if the request fails.
     pub fn metadata_of(&mut self, topic: &str) -> Result<MetadataResponse, Failure> {
         let named = MetadataRequestTopic { name: Some(topic.to_owned()), ..Default::default() };
         self.ask(&MetadataRequest { topics: Some(vec![named]), ..Default::default() })
     }
 
-    /// A code, and an offset of the only partition.
+    /// Sends a `ListOffsets` request for partition 0 and returns the error code and offset.
     fn offset(&mut self, topic: &str, timestamp: i64) -> Result<(i16, i64), Failure> {
         let partition = ListOffsetsPartition { partition_index: 0, current_leader_epoch: -1, timestamp };
         let request = ListOffsetsRequest {
@@ -182,14 +219,20 @@ impl Client {
         Ok(answer.map_or((-1, -1), |row| (row.error_code, row.offset)))
     }
 
-    /// Brokers that the asked broker knows to be alive.
+    /// Returns the number of live brokers according to the connected broker.
+    ///
+    /// # Errors
+    /// Fails if the request fails.
     pub fn live_brokers(&mut self) -> Result<usize, Failure> {
         let request = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
         Ok(self.ask(&request)?.brokers.len())
     }
 
-    /// Waits until the high watermark of the only partition is `end`: every record is on both brokers. To be asked at
-    /// the leader.
+    /// Waits until the high watermark of a single-partition topic reaches `end`, so that both replicas have every
+    /// record. The client must be connected to the leader.
+    ///
+    /// # Errors
+    /// Fails if a request fails, the high watermark passes `end` or the wait times out.
     pub fn wait_for_high_watermark(&mut self, topic: &str, end: i64) -> Result<(), Failure> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -198,7 +241,9 @@ impl Client {
                 return Ok(());
             }
             if offset > end || Instant::now() > deadline {
-                return Err(Failure::new(format!("{topic} ends at {offset}, not at {end} (error {error})")));
+                return Err(Failure::new(format!(
+                    "high watermark of {topic} is {offset}, expected {end} (error {error})"
+                )));
             }
             std::thread::sleep(LOOK_EVERY);
         }
@@ -212,7 +257,7 @@ fn version(key: ApiKey) -> i16 {
         ApiKey::CreateTopics => 7,
         ApiKey::ListOffsets => 8,
         ApiKey::OffsetForLeaderEpoch => 4,
-        _ => unreachable!("this client asks nothing else"),
+        _ => unreachable!("API not supported by this client"),
     }
 }
 
@@ -225,9 +270,12 @@ fn leader_in(metadata: &MetadataResponse) -> Option<Leader> {
     Some(Leader { node: broker.node_id, address: address_of(&broker.host, broker.port).ok()? })
 }
 
-/// Where a broker is that metadata names.
+/// Resolves a broker's host and port from a metadata response.
+///
+/// # Errors
+/// Fails if the port is out of range or the host does not resolve.
 pub fn address_of(host: &str, port: i32) -> Result<SocketAddr, Failure> {
-    let nowhere = || Failure::new(format!("{host}:{port} has no address"));
+    let nowhere = || Failure::new(format!("failed to resolve {host}:{port}"));
     let port = u16::try_from(port).map_err(|_| nowhere())?;
     (host, port).to_socket_addrs().map_err(|error| Failure::of(host, error))?.next().ok_or_else(nowhere)
 }

@@ -1,4 +1,4 @@
-//! `sakia-bench` ends with one line that says what is wrong.
+//! Checks that `sakia-bench` reports a failure as a single line on stderr.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::process::Command;
@@ -7,14 +7,14 @@ fn refused(words: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_sakia-bench")).args(words).output().expect("it runs");
     assert_eq!(output.status.code(), Some(1), "{words:?}");
     assert!(output.stdout.is_empty(), "{words:?}");
-    let said = String::from_utf8(output.stderr).expect("it speaks UTF-8");
+    let said = String::from_utf8(output.stderr).expect("stderr is UTF-8");
     assert_eq!(said.lines().count(), 1, "{said}");
     said
 }
 
 #[test]
-fn a_broker_that_is_not_there_is_named() {
-    // Bound and not listened to by anybody once it is dropped.
+fn error_names_unreachable_broker() {
+    // The listener is dropped immediately, which leaves a free port that refuses connections.
     let port =
         TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr()).expect("a free port").port();
     let address = format!("127.0.0.1:{port}");

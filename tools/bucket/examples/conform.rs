@@ -1,8 +1,12 @@
-//! Does a store do what brokers need of it? The suite of every store, over the bucket that is named.
+//! Runs the object store conformance suite against a real bucket, to check that it behaves as brokers require.
 //!
-//! `cargo run --release -p sakia-bucket --example conform 's3://bucket/prefix?endpoint=http://host:port'`, with the keys in
-//! `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`; or `gs://bucket/prefix`, `az://account/container/prefix`, `file:///folder`. It
-//! writes below the prefix, under a name of its own, and leaves nothing there. The first thing that a store does otherwise ends it.
+//! ```text
+//! cargo run --release -p sakia-bucket --example conform 's3://bucket/prefix?endpoint=http://host:port'
+//! ```
+//!
+//! S3 credentials come from `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`. The URL may also be `gs://bucket/prefix`,
+//! `az://account/container/prefix` or `file:///dir`. The suite writes under a unique sub-prefix and deletes its objects
+//! when it passes. It stops at the first failed check.
 
 #[path = "../tests/every_store/suite.rs"]
 mod suite;
@@ -17,11 +21,11 @@ use sakia_remote::url::StorageUrl;
 
 use suite::Clients;
 
-/// For one answer: a store that is slow is not a wrong one.
+/// The timeout of one request. It is generous, because the suite checks correctness and not speed.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn main() -> Result<(), String> {
-    let text = std::env::args().nth(1).ok_or("which bucket? s3://…, gs://…, az://… or file://…")?;
+    let text = std::env::args().nth(1).ok_or("missing bucket URL: expected s3://…, gs://…, az://… or file://…")?;
     let url = StorageUrl::parse(&text).map_err(|error| error.to_string())?;
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_err(|error| error.to_string())?;
     let own = format!("conformance-{}-{}/", started.as_millis(), std::process::id());
@@ -31,7 +35,7 @@ fn main() -> Result<(), String> {
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| error.to_string())?;
     runtime.block_on(Clients { one: &one, two: &two, prefix: &prefix }.conform());
     let counts = one.counters().counts();
-    println!("{url} does what it should; one of two clients sent {counts:?}");
+    println!("{url} passed the conformance suite; requests sent by the first client: {counts:?}");
     Ok(())
 }
 

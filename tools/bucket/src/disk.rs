@@ -1,8 +1,9 @@
-//! Objects as files, and an index of them in memory.
+//! Stores objects as files and keeps an in-memory index of them.
 //!
-//! Path: an S3 operation → here → file system. New bytes go to `tmp/`, then one lock covers the check for an existing
-//! name, the rename and the index: one of several racing creators wins, and a reader never sees half an object.
-//! Nothing is synced: objects survive the process, not a power loss.
+//! An upload is first written to `tmp/`. One lock then covers the existence check, the rename and the index update, so
+//! exactly one of several concurrent conditional PUTs succeeds and readers never see a partial object.
+//!
+//! Nothing is synced, so objects survive a process restart but not a power loss.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -15,7 +16,7 @@ use std::time::SystemTime;
 
 use sakia_remote::path::{Part, part_of, path_of};
 
-/// What the index knows of an object.
+/// The indexed metadata of an object.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) length: u64,
@@ -23,14 +24,14 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Changes whenever the object does.
+    /// Returns the ETag, which changes whenever the object changes.
     pub(crate) fn tag(&self) -> String {
         let nanos = self.modified.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_nanos());
         format!("{nanos:x}-{:x}", self.length)
     }
 }
 
-/// Why a write did not happen.
+/// The reason why an object was not stored.
 #[derive(Debug)]
 pub(crate) enum WriteError {
     NoBucket,
@@ -39,14 +40,14 @@ pub(crate) enum WriteError {
     Disk(io::Error),
 }
 
-/// Whether a name must be free.
+/// Whether a write may replace an existing object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Create {
     Only,
     OrReplace,
 }
 
-/// File whose lock says that a process uses the folder.
+/// The lock file that keeps other processes out of the data directory.
 const LOCK: &str = ".lock";
 
 type Index = BTreeMap<String, BTreeMap<String, Entry>>;
@@ -56,14 +57,14 @@ pub(crate) struct Disk {
     temporary: PathBuf,
     next_temporary: AtomicU64,
     index: Mutex<Index>,
-    /// Held as long as this lives.
+    /// Holds the directory lock until this value is dropped.
     _lock: File,
 }
 
 impl Disk {
-    /// Reads the index from the files below `data`.
+    /// Locks the `data` directory, creates `buckets` and builds the index from the existing files.
     pub(crate) fn open(data: &Path, buckets: &[String]) -> io::Result<Self> {
-        // Before anything is touched: another process's half-written files are in there.
+        // Take the lock first, because `tmp/` may hold another process's uploads in progress.
         let lock = take(data)?;
         let disk = Self {
             _lock: lock,
@@ -72,7 +73,7 @@ impl Disk {
             next_temporary: AtomicU64::new(0),
             index: Mutex::default(),
         };
-        // Whatever was being written when the process ended was never an object.
+        // Discard uploads that were incomplete when the previous process exited.
         if disk.temporary.exists() {
             fs::remove_dir_all(&disk.temporary)?;
         }
@@ -93,7 +94,7 @@ impl Disk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().expect("no holder of this lock panics")
+        self.index.lock().expect("lock is not poisoned")
     }
 
     pub(crate) fn bucket_names(&self) -> Vec<String> {
@@ -104,7 +105,7 @@ impl Disk {
         self.lock().contains_key(bucket)
     }
 
-    /// `bucket` must be a valid bucket name.
+    /// Creates a bucket if it does not exist. The caller must have validated the name.
     pub(crate) fn create_bucket(&self, bucket: &str) -> io::Result<()> {
         let mut index = self.lock();
         fs::create_dir_all(self.buckets.join(bucket))?;
@@ -112,14 +113,14 @@ impl Disk {
         Ok(())
     }
 
-    /// A file to write an object's bytes to; removed again unless it is [`Self::publish`]ed.
+    /// Creates a temporary file for an upload. The file is removed on drop unless it is passed to [`Self::publish`].
     pub(crate) fn begin(&self) -> io::Result<NewObject> {
         let number = self.next_temporary.fetch_add(1, Ordering::Relaxed);
         let path = self.temporary.join(number.to_string());
         Ok(NewObject { file: File::create(&path)?, path, length: 0 })
     }
 
-    /// Gives the bytes their name, at one moment.
+    /// Atomically makes an upload visible under `key`.
     pub(crate) fn publish(
         &self,
         bucket: &str,
@@ -143,7 +144,7 @@ impl Disk {
         self.lock().get(bucket)?.get(key).cloned()
     }
 
-    /// Opens an object; a later replacement or deletion does not change what is read from it.
+    /// Opens an object for reading. A later overwrite or delete does not affect the returned file.
     pub(crate) fn open_object(&self, bucket: &str, key: &str) -> io::Result<Option<(File, Entry)>> {
         let mut index = self.lock();
         let Some(objects) = index.get_mut(bucket) else { return Ok(None) };
@@ -151,7 +152,7 @@ impl Disk {
         match File::open(self.buckets.join(bucket).join(path)) {
             Ok(file) => Ok(Some((file, entry))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // Somebody took the file away: the object is gone.
+                // The file was removed externally, so treat the object as deleted.
                 objects.remove(key);
                 Ok(None)
             }
@@ -159,7 +160,7 @@ impl Disk {
         }
     }
 
-    /// Deletes an object if it is there.
+    /// Deletes an object if it exists.
     pub(crate) fn delete(&self, bucket: &str, key: &str) -> io::Result<()> {
         let mut index = self.lock();
         let Some(objects) = index.get_mut(bucket) else { return Ok(()) };
@@ -167,11 +168,11 @@ impl Disk {
         let root = self.buckets.join(bucket);
         let path = root.join(path);
         match fs::remove_file(&path) {
-            // It still stands: whoever asks again must not be told that it is gone.
+            // Keep the index entry, so that a retry does not report success while the file still exists.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => drop(objects.remove(key)),
         }
-        // Folders that are empty now go too; the first that is not ends it.
+        // Remove parent directories that are now empty, stopping at the first that is not.
         let parents = path.ancestors().skip(1).take_while(|parent| *parent != root);
         for parent in parents {
             if fs::remove_dir(parent).is_err() {
@@ -181,7 +182,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Names with `prefix` after `after`, at most `bound`, in order.
+    /// Lists up to `limit` keys that start with `prefix` and sort after `after`, in order. Returns `None` if the bucket
+    /// does not exist.
     pub(crate) fn list(
         &self,
         bucket: &str,
@@ -199,7 +201,7 @@ impl Disk {
     }
 }
 
-/// Bytes on their way to becoming an object.
+/// An upload in progress, backed by a temporary file.
 pub(crate) struct NewObject {
     file: File,
     path: PathBuf,
@@ -220,26 +222,26 @@ impl NewObject {
 
 impl Drop for NewObject {
     fn drop(&mut self) {
-        // Gone already if it was published.
+        // The file no longer exists if the upload was published.
         let _ = fs::remove_file(&self.path);
     }
 }
 
 fn rename(object: &NewObject, path: &Path) -> io::Result<Entry> {
-    let parent = path.parent().expect("an object's path has a folder");
+    let parent = path.parent().expect("object file has a parent directory");
     fs::create_dir_all(parent)?;
     fs::rename(&object.path, path)?;
     let metadata = object.file.metadata()?;
-    assert_eq!(metadata.len(), object.length, "the file holds what was written");
+    assert_eq!(metadata.len(), object.length, "file length must match the bytes written");
     Ok(Entry { length: object.length, modified: metadata.modified()? })
 }
 
-/// One process at a time: two would each serve an index that does not know of the other's objects.
+/// Locks the data directory. Two processes cannot share it, because each index would miss the other's objects.
 fn take(data: &Path) -> io::Result<File> {
     fs::create_dir_all(data)?;
     let file = File::create(data.join(LOCK))?;
     file.try_lock().map_err(|error| match error {
-        TryLockError::WouldBlock => io::Error::new(io::ErrorKind::WouldBlock, "another bucket uses it"),
+        TryLockError::WouldBlock => io::Error::new(io::ErrorKind::WouldBlock, "it is in use by another bucket server"),
         TryLockError::Error(error) => error,
     })?;
     Ok(file)
@@ -256,7 +258,7 @@ fn read_folder(folder: &Path, prefix: &str, objects: &mut BTreeMap<String, Entry
                 let entry = Entry { length: metadata.len(), modified: metadata.modified()? };
                 objects.insert(format!("{prefix}{part}"), entry);
             }
-            None => tracing::warn!(name = ?name, "bucket leaves a file alone that it did not write"),
+            None => tracing::warn!(name = ?name, "ignoring unrecognized file in the bucket directory"),
         }
     }
     Ok(())
@@ -276,7 +278,7 @@ mod tests {
         }
 
         fn open(&self) -> Disk {
-            Disk::open(&self.0, &["test".to_owned()]).expect("a writable folder")
+            Disk::open(&self.0, &["test".to_owned()]).expect("a writable directory")
         }
     }
 
@@ -287,25 +289,29 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_in_use_is_refused_before_anything_in_it_is_touched() {
+    fn locked_directory_is_rejected_without_modification() {
         let folder = Folder::new("in-use");
         let disk = folder.open();
-        let begun = disk.begin().expect("a writable folder");
+        let begun = disk.begin().expect("a writable directory");
         let second = Disk::open(&folder.0, &["test".to_owned()]);
         assert_eq!(second.err().map(|error| error.kind()), Some(io::ErrorKind::WouldBlock));
-        assert_eq!(fs::read_dir(folder.0.join("tmp")).expect("it is there").count(), 1, "the object being written");
+        assert_eq!(
+            fs::read_dir(folder.0.join("tmp")).expect("it is there").count(),
+            1,
+            "the upload in progress must survive"
+        );
         drop((begun, disk));
         folder.open();
     }
 
     fn put(disk: &Disk, key: &str, bytes: &[u8], create: Create) -> Result<Entry, WriteError> {
-        let mut object = disk.begin().expect("a writable folder");
-        object.write(bytes).expect("a writable folder");
+        let mut object = disk.begin().expect("a writable directory");
+        object.write(bytes).expect("a writable directory");
         disk.publish("test", key, &object, create)
     }
 
     #[test]
-    fn one_of_eight_racing_creators_wins() {
+    fn exactly_one_concurrent_conditional_put_succeeds() {
         let folder = Folder::new("race");
         let disk = folder.open();
         for round in 0..50 {
@@ -330,13 +336,13 @@ mod tests {
     }
 
     #[test]
-    fn objects_survive_a_restart_and_unfinished_ones_do_not() {
+    fn restart_keeps_objects_and_discards_incomplete_uploads() {
         let folder = Folder::new("restart");
         let disk = folder.open();
         put(&disk, "p/wal/1", b"one", Create::Only).expect("written");
         put(&disk, "p", b"beside the folder p", Create::Only).expect("written");
-        let mut unfinished = disk.begin().expect("a writable folder");
-        unfinished.write(b"half").expect("a writable folder");
+        let mut unfinished = disk.begin().expect("a writable directory");
+        unfinished.write(b"half").expect("a writable directory");
         std::mem::forget(unfinished);
         drop(disk);
         let disk = folder.open();
@@ -348,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn listing_goes_on_after_a_name() {
+    fn listing_resumes_after_key() {
         let folder = Folder::new("list");
         let disk = folder.open();
         for key in ["a/1", "a/2", "a/3", "b/1"] {
@@ -365,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_whose_file_was_taken_away_is_missing() {
+    fn externally_removed_object_is_reported_missing() {
         let folder = Folder::new("taken");
         let disk = folder.open();
         for key in ["a/1", "a/2"] {
@@ -379,13 +385,13 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_the_disk_does_not_give_up_is_not_deleted() {
+    fn failed_delete_keeps_object_in_index() {
         let folder = Folder::new("stays");
         let disk = folder.open();
         put(&disk, "a/1", b"x", Create::Only).expect("written");
         let file = folder.0.join("buckets/test/a/=1");
         fs::remove_file(&file).expect("there");
-        // What is no file cannot be removed as one.
+        // Replace the file with a directory, which makes `remove_file` fail.
         fs::create_dir(&file).expect("made");
         for _ in 0..2 {
             assert!(disk.delete("test", "a/1").is_err());
@@ -396,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn deletion_leaves_no_empty_folders_and_an_open_object_readable() {
+    fn delete_removes_empty_directories_and_keeps_open_object_readable() {
         let folder = Folder::new("delete");
         let disk = folder.open();
         put(&disk, "a/b/c", b"bytes", Create::Only).expect("written");

@@ -1,8 +1,13 @@
-//! The door of directory buckets, those of S3 Express (`…--x-s3`): whoever wants in asks for a session, and signs with its keys.
+//! Session authentication for S3 Express directory buckets, whose names end in `--x-s3`.
 //!
-//! Path: [`crate::http`] → [`Door::admit`] → the S3 layer without a check of its own, as that refuses signatures for `s3express`.
-//! A session's keys are made from its token and the server's secret, so nothing is kept, and sessions outlive a restart.
-//! Source: Amazon S3 API reference (CreateSession, Signature Version 4). How old a signature is is not looked at: sessions end.
+//! A client calls `CreateSession` and signs later requests with the session's credentials. The `s3s` layer rejects
+//! signatures for the `s3express` service, so [`crate::http`] verifies them with [`SessionAuthenticator::authenticate`]
+//! and forwards the request to an unauthenticated S3 service.
+//!
+//! Session credentials are derived from the session token and the server's secret, so sessions need no state and
+//! survive a restart. Sessions expire, but the age of a signature is not checked.
+//!
+//! See `CreateSession` and Signature Version 4 in the Amazon S3 API reference.
 
 use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
@@ -11,16 +16,16 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, StatusCode};
 use s3s::crypto::{Checksum, Sha256};
 
-/// What names of directory buckets end with.
+/// The name suffix of directory buckets.
 const SUFFIX: &str = "--x-s3";
 
-/// Where a request carries its session.
+/// The header that carries the session token.
 const TOKEN: &str = "x-amz-s3session-token";
 
-/// The hash of its payload, or that there is none.
+/// The header that carries the payload's SHA-256 hash, or `UNSIGNED-PAYLOAD`.
 const PAYLOAD: &str = "x-amz-content-sha256";
 
-/// Whether a path-style address is that of a directory bucket, or of something in it.
+/// Returns whether a path-style request path refers to a directory bucket or to an object in one.
 pub(crate) fn is_directory_bucket(path: &str) -> bool {
     bucket_of(path).ends_with(SUFFIX)
 }
@@ -30,15 +35,15 @@ fn bucket_of(path: &str) -> &str {
     path.split_once('/').map_or(path, |(bucket, _)| bucket)
 }
 
-/// Who gets in.
+/// Issues sessions and verifies request signatures for directory buckets.
 pub(crate) struct Door {
     access_key: String,
     secret_key: String,
-    /// How long a session lasts.
+    /// The lifetime of a session.
     lasts: Duration,
 }
 
-/// What a client signs with for a while.
+/// The temporary credentials of one session.
 pub(crate) struct Session {
     pub(crate) access_key: String,
     pub(crate) secret_key: String,
@@ -46,7 +51,7 @@ pub(crate) struct Session {
     pub(crate) ends: SystemTime,
 }
 
-/// Why a request is turned away.
+/// An authentication failure, in the form of an S3 error.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
     pub(crate) status: StatusCode,
@@ -64,20 +69,20 @@ impl Door {
         Self { access_key: access_key.to_owned(), secret_key: secret_key.to_owned(), lasts }
     }
 
-    /// Begins a session with one bucket.
+    /// Creates a session for one bucket.
     pub(crate) fn begin(&self, bucket: &str, now: SystemTime) -> Session {
         let ends = now + self.lasts;
-        let since = ends.duration_since(SystemTime::UNIX_EPOCH).expect("it is later than 1970");
+        let since = ends.duration_since(SystemTime::UNIX_EPOCH).expect("expiry is after the Unix epoch");
         self.session(format!("{}/{bucket}", since.as_millis()), ends)
     }
 
-    /// The keys that belong to a token.
+    /// Derives a session's credentials from its token.
     fn session(&self, token: String, ends: SystemTime) -> Session {
         let secret = hex(&keyed_hash(self.secret_key.as_bytes(), token.as_bytes()));
         Session { access_key: format!("SESSION{}", &secret[..16]), secret_key: secret[16..].to_owned(), token, ends }
     }
 
-    /// Looks at the signature of a request whose payload has the hash that it names.
+    /// Verifies a request's signature. The caller must separately check that the body matches the signed payload hash.
     pub(crate) fn admit(&self, request: &Parts, now: SystemTime) -> Result<(), Refusal> {
         let header = |name| text(&request.headers, name);
         let signed = header("authorization").and_then(Signed::read);
@@ -89,10 +94,10 @@ impl Door {
                 let ends = SystemTime::UNIX_EPOCH + Duration::from_millis(ends.parse().unwrap_or(0));
                 let session = self.session(token.to_owned(), ends);
                 if of_bucket != bucket {
-                    return Err(refuse("AccessDenied", "the session is with another bucket"));
+                    return Err(refuse("AccessDenied", "the session belongs to a different bucket"));
                 }
                 if session.ends <= now {
-                    return Err(refuse("ExpiredToken", "the session is over"));
+                    return Err(refuse("ExpiredToken", "the session has expired"));
                 }
                 (session.access_key, session.secret_key)
             }
@@ -100,11 +105,11 @@ impl Door {
             None => return Err(refuse("AccessDenied", "a session is required")),
         };
         if signed.access_key != access_key {
-            return Err(refuse("InvalidAccessKeyId", "nobody has this access key"));
+            return Err(refuse("InvalidAccessKeyId", "unknown access key"));
         }
         let date = header("x-amz-date").unwrap_or_default();
         if !date.starts_with(signed.date) || signed.signature != signed.expected(request, date, &secret_key) {
-            return Err(refuse("SignatureDoesNotMatch", "the signature is another one"));
+            return Err(refuse("SignatureDoesNotMatch", "the request signature does not match"));
         }
         Ok(())
     }
@@ -114,12 +119,12 @@ fn begins_session(request: &Parts) -> bool {
     request.uri.query().is_some_and(|query| query.split('&').any(|part| matches!(part, "session" | "session=")))
 }
 
-/// Whether a body is what the signature says of it.
+/// Returns whether the body matches the signed payload hash.
 pub(crate) fn is_signed_payload(headers: &HeaderMap, body: &[u8]) -> bool {
     text(headers, PAYLOAD).is_some_and(|hash| hash == hex(&Sha256::checksum(body)))
 }
 
-/// Whether the signature leaves the body out.
+/// Returns whether the signature excludes the body.
 pub(crate) fn is_payload_unsigned(headers: &HeaderMap) -> bool {
     text(headers, PAYLOAD) == Some("UNSIGNED-PAYLOAD")
 }
@@ -128,11 +133,11 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// The header `authorization`, read.
+/// A parsed `Authorization` header.
 struct Signed<'a> {
     access_key: &'a str,
     date: &'a str,
-    /// Date, region, service.
+    /// The credential scope: date, region and service.
     scope: &'a str,
     region: &'a str,
     headers: &'a str,
@@ -140,7 +145,7 @@ struct Signed<'a> {
 }
 
 impl<'a> Signed<'a> {
-    /// `AWS4-HMAC-SHA256 Credential=key/date/region/s3express/aws4_request, SignedHeaders=a;b, Signature=hex`.
+    /// Parses `AWS4-HMAC-SHA256 Credential=key/date/region/s3express/aws4_request, SignedHeaders=a;b, Signature=hex`.
     fn read(text: &'a str) -> Option<Self> {
         let mut parts = text.strip_prefix("AWS4-HMAC-SHA256")?.split(',').map(str::trim);
         let (access_key, scope) = parts.next()?.strip_prefix("Credential=")?.split_once('/')?;
@@ -151,10 +156,10 @@ impl<'a> Signed<'a> {
         Some(Self { access_key, date, scope, region, headers, signature })
     }
 
-    /// What the signature must be.
+    /// Computes the signature that the request should have.
     fn expected(&self, request: &Parts, time: &str, secret_key: &str) -> String {
         let query = request.uri.query().unwrap_or_default().split('&').filter(|part| !part.is_empty());
-        // Sorted by name: a name alone has an empty value.
+        // The canonical query string is sorted by name, and a parameter without `=` has an empty value.
         let mut query: Vec<_> = query.map(|part| part.split_once('=').unwrap_or((part, ""))).collect();
         query.sort_unstable();
         let query: Vec<String> = query.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
@@ -173,7 +178,7 @@ impl<'a> Signed<'a> {
     }
 }
 
-/// HMAC-SHA-256. Source: RFC 2104.
+/// Computes HMAC-SHA-256 (RFC 2104).
 fn keyed_hash(key: &[u8], text: &[u8]) -> [u8; 32] {
     let mut block = [0; 64];
     match key.len() {
@@ -203,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keyed_hashes_are_those_of_the_standard() {
+    fn hmac_matches_rfc_4231_vectors() {
         let cases = [
             (vec![0x0b; 20], &b"Hi There"[..], "b0344c61d8db38535ca8afceaf0bf12b881dc200c9833da726e9376c2e32cff7"),
             (
@@ -223,24 +228,24 @@ mod tests {
         Door::new("key", "secret", Duration::from_secs(300))
     }
 
-    /// A request as a client with these keys signs it.
+    /// Builds a request signed with the given access key and secret key.
     fn request(address: &str, keys: (&str, &str), token: Option<&str>) -> Parts {
         let mut request =
             Request::get(address).header("x-amz-date", "19700101T000000Z").header(PAYLOAD, "UNSIGNED-PAYLOAD");
         if let Some(token) = token {
             request = request.header(TOKEN, token);
         }
-        let (mut parts, ()) = request.body(()).expect("a right request").into_parts();
+        let (mut parts, ()) = request.body(()).expect("request is valid").into_parts();
         let scope = "19700101/eu/s3express/aws4_request";
         let headers = format!("{PAYLOAD};x-amz-date");
         let unsigned = format!("AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={headers}, Signature=", keys.0);
-        let signature = Signed::read(&unsigned).expect("it is whole").expected(&parts, "19700101T000000Z", keys.1);
+        let signature = Signed::read(&unsigned).expect("it is whole").expected(&parts, "header is well-formed", keys.1);
         parts.headers.insert("authorization", format!("{unsigned}{signature}").parse().expect("plain text"));
         parts
     }
 
     #[test]
-    fn only_the_keys_of_a_running_session_with_this_bucket_open_the_door() {
+    fn only_unexpired_session_for_same_bucket_is_accepted() {
         let (door, address) = (door(), "/b--x-s3/key?a=b");
         let session = door.begin("b--x-s3", NOW);
         let keys = (session.access_key.as_str(), session.secret_key.as_str());
@@ -250,10 +255,10 @@ mod tests {
         assert_eq!(told(&good, 300), Err("ExpiredToken"));
         assert_eq!(told(&request("/other--x-s3/key", keys, Some(&session.token)), 0), Err("AccessDenied"));
         assert_eq!(told(&request(address, keys, None), 0), Err("AccessDenied"), "no session");
-        assert_eq!(told(&request(address, ("key", "secret"), None), 0), Err("AccessDenied"), "lasting keys");
+        assert_eq!(told(&request(address, ("key", "secret"), None), 0), Err("long-term credentials"), "lasting keys");
         let longer = session.token.replacen("300000", "900000", 1);
         assert_ne!(longer, session.token);
-        assert_eq!(told(&request(address, keys, Some(&longer)), 0), Err("InvalidAccessKeyId"), "a token of one's own");
+        assert_eq!(told(&request(address, keys, Some(&longer)), 0), Err("InvalidAccessKeyId"), "forged token");
         assert_eq!(told(&request(address, (keys.0, "other"), Some(&session.token)), 0), Err("SignatureDoesNotMatch"));
         let mut other = good.clone();
         other.uri = "/b--x-s3/another?a=b".parse().expect("an address");
@@ -261,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_begins_with_the_lasting_keys() {
+    fn create_session_requires_long_term_credentials() {
         let told = |keys| door().admit(&request("/b--x-s3/?session", keys, None), NOW).map_err(|why| why.code);
         assert_eq!(told(("key", "secret")), Ok(()));
         assert_eq!(told(("key", "wrong")), Err("SignatureDoesNotMatch"));

@@ -1,28 +1,28 @@
-//! Faults that a test switches on with `POST /_fault`.
+//! Fault injection, controlled by tests through `POST /_fault`.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
-/// Of so many bodies one is spoilt.
+/// One in this many GET bodies is corrupted.
 const SPOILT_EVERY: u64 = 3;
-/// A prime far above the bits of any object.
+/// The stride between corrupted bit positions. It is far larger than the bit count of any object.
 const PLACE_STEP: u64 = 0x9E37_79B9_7F4A_7C55;
 
-/// What goes wrong.
+/// A fault that the server can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) enum Fault {
-    /// Nothing.
+    /// Requests are served normally.
     #[default]
     None,
-    /// No request is carried out or answered until the fault is changed.
+    /// Requests are neither executed nor answered until the fault changes.
     Hang,
-    /// Every request is answered with 503 SlowDown and not carried out.
+    /// Every request fails with 503 SlowDown without being executed.
     Error503,
-    /// Puts are carried out and not answered until the fault is changed.
+    /// PUTs are executed, but their responses are withheld until the fault changes.
     LosePutReply,
-    /// One bit of every third body that is read is flipped.
+    /// One bit is flipped in every third GET body.
     SpoilGet,
 }
 
@@ -49,7 +49,7 @@ impl Fault {
     }
 }
 
-/// The fault that is on.
+/// Holds the active fault and wakes blocked requests when it changes.
 #[derive(Default)]
 pub(crate) struct FaultSwitch {
     fault: Mutex<Fault>,
@@ -59,15 +59,15 @@ pub(crate) struct FaultSwitch {
 
 impl FaultSwitch {
     pub(crate) fn now(&self) -> Fault {
-        *self.fault.lock().expect("no holder of this lock panics")
+        *self.fault.lock().expect("lock is not poisoned")
     }
 
     pub(crate) fn set(&self, fault: Fault) {
-        *self.fault.lock().expect("no holder of this lock panics") = fault;
+        *self.fault.lock().expect("lock is not poisoned") = fault;
         self.changed.notify_waiters();
     }
 
-    /// Waits while `fault` is on.
+    /// Waits until `fault` is no longer active.
     pub(crate) async fn wait_while(&self, fault: Fault) {
         loop {
             let changed = self.changed.notified();
@@ -78,7 +78,7 @@ impl FaultSwitch {
         }
     }
 
-    /// While bodies are spoilt: the number of a body that is to be damaged, of others `None`.
+    /// Counts one GET and returns a corruption sequence number if its body should be corrupted.
     pub(crate) fn spoils(&self) -> Option<u64> {
         if self.now() != Fault::SpoilGet {
             return None;
@@ -88,11 +88,12 @@ impl FaultSwitch {
     }
 }
 
-/// Flips one bit of a body. From one number to the next the place moves far, so that every part of an object is hit.
+/// Flips one bit of `body`. Consecutive sequence numbers pick distant positions, so that every part of an object is
+/// eventually hit.
 pub(crate) fn spoil(body: &mut [u8], number: u64) {
     let bits = 8 * u64::try_from(body.len()).expect("usize fits u64");
     if bits > 0 {
         let bit = number.wrapping_mul(PLACE_STEP) % bits;
-        body[usize::try_from(bit / 8).expect("below the length")] ^= 1 << (bit % 8);
+        body[usize::try_from(bit / 8).expect("byte index is within the body")] ^= 1 << (bit % 8);
     }
 }

@@ -1,8 +1,9 @@
-//! What happens to a request: control pages, faults, the S3 operation, latency, ledger.
+//! The HTTP front end: control endpoints, fault injection, simulated latency and request accounting.
 //!
-//! Path: connection → here → `s3s` (signature, parsing) → [`crate::s3::Operations`] → answer. Signatures for buckets of S3 Express are looked
-//! at by [`crate::express`].
-//! Invariant: every S3 request that is answered is counted once, before its answer leaves.
+//! An S3 request passes through `s3s`, which verifies the signature and parses it, to [`crate::s3::Operations`].
+//! [`crate::express`] verifies signatures for S3 Express buckets instead.
+//!
+//! Every S3 request that gets a response is counted exactly once, before the response is sent.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,13 +27,13 @@ use crate::fault::{Fault, FaultSwitch, spoil};
 use crate::ledger::{Ledger, Verb};
 use crate::s3::Operations;
 
-/// Longest body of a control request.
+/// The maximum body size of a control request, in bytes.
 const CONTROL_BODY_MAX: usize = 4096;
 
 pub(crate) struct Front {
     s3: S3Service,
     door: Arc<Door>,
-    /// The same without a look at signatures, behind the door.
+    /// The same S3 service without signature verification, for requests that `authenticator` has already verified.
     behind_door: S3Service,
     ledger: Ledger,
     fault: FaultSwitch,
@@ -98,7 +99,7 @@ impl Front {
         carried_out.unwrap_or_else(|error| plain(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:?}")))
     }
 
-    /// A request without its signature, if that was right.
+    /// Verifies an S3 Express request and returns it without its `Authorization` header.
     async fn pass_door(&self, request: Request<Incoming>) -> Result<Request<Body>, Refusal> {
         let (mut head, body) = request.into_parts();
         self.door.admit(&head, SystemTime::now())?;
@@ -112,12 +113,12 @@ impl Front {
             false => Err(Refusal {
                 status: StatusCode::BAD_REQUEST,
                 code: "XAmzContentSHA256Mismatch",
-                why: "the body is not the one that was signed",
+                why: "the body does not match the signed payload hash",
             }),
         }
     }
 
-    /// A body that is read, damaged if the fault says so.
+    /// Corrupts the body of a GET response if the active fault selects it.
     async fn read_body(&self, response: Response<Body>) -> Response<Body> {
         let Some(number) = self.fault.spoils() else { return response };
         let (head, body) = response.into_parts();
@@ -149,7 +150,10 @@ impl Front {
             (&Method::GET, "/_ledger") => page(&self.ledger.to_json()),
             (&Method::GET, "/_fault") => page(&json!({ "mode": self.fault.now().name() })),
             (&Method::POST, "/_fault") => self.switch_fault(request.into_body()).await,
-            _ => plain(StatusCode::NOT_FOUND, "known are /_health, /_ledger and /_fault\n".to_owned()),
+            _ => plain(
+                StatusCode::NOT_FOUND,
+                "unknown control endpoint; expected /_health, /_ledger or /_fault\n".to_owned(),
+            ),
         }
     }
 
@@ -163,12 +167,12 @@ impl Front {
             return plain(StatusCode::BAD_REQUEST, text.to_owned());
         };
         self.fault.set(mode);
-        tracing::info!(mode = mode.name(), "bucket fault");
+        tracing::info!(mode = mode.name(), "changed the injected bucket fault");
         page(&json!({ "mode": mode.name() }))
     }
 }
 
-/// Length of the object in a put: of the decoded body if it is sent in signed chunks.
+/// Returns the object size of a PUT. For a chunk-signed upload, this is the decoded length.
 fn object_length(headers: &HeaderMap) -> u64 {
     let decoded = length(headers, "x-amz-decoded-content-length");
     if decoded > 0 { decoded } else { length(headers, CONTENT_LENGTH.as_str()) }

@@ -1,14 +1,14 @@
-//! Counts of answered requests, by verb and status class, as a store would bill them.
+//! Counts completed requests by verb and status class, as an object store would for billing.
 //!
-//! Bytes are those of object bodies: of puts that were answered with success, and of successful gets. The control
-//! pages (`/_…`) are not counted.
+//! The byte counts cover the object bodies of successful PUTs and GETs. Requests to the control endpoints (`/_…`) are
+//! not counted.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use hyper::{Method, Uri};
 use serde_json::{Map, Value, json};
 
-/// Kind of a request.
+/// The billing category of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verb {
     Put,
@@ -30,7 +30,7 @@ const VERBS: [(Verb, &str); 6] = [
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 impl Verb {
-    /// From method and path-style address.
+    /// Classifies a request by its method and path-style URI.
     pub(crate) fn of(method: &Method, uri: &Uri) -> Self {
         let names_object = uri.path().trim_start_matches('/').split_once('/').is_some_and(|(_, key)| !key.is_empty());
         let asks = |name: &str| {
@@ -40,7 +40,7 @@ impl Verb {
         match (method, names_object) {
             (&Method::PUT, true) => Self::Put,
             (&Method::GET, true) => Self::Get,
-            // Clients begin sessions by themselves.
+            // Client libraries call `CreateSession` implicitly, so it must not count as a LIST.
             (&Method::GET, false) if asks("session") => Self::Other,
             (&Method::GET, false) => Self::List,
             (&Method::HEAD, _) => Self::Head,
@@ -76,7 +76,8 @@ impl Ledger {
         self.bytes_out.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// `{"put": {"2xx": 3}, "get": {…}, …, "bytes_in": 1200, "bytes_out": 800}`; classes that never came are left out.
+    /// Renders the counts as `{"put": {"2xx": 3}, "get": {…}, …, "bytes_in": 1200, "bytes_out": 800}`. Status classes
+    /// with a count of zero are omitted.
     pub(crate) fn to_json(&self) -> Value {
         let mut page = Map::new();
         for (verb, name) in VERBS {
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_sorted_by_what_they_are_billed_as() {
+    fn requests_are_classified_by_billing_category() {
         assert_eq!(verb(Method::PUT, "/b/k/x?x-id=PutObject"), Verb::Put);
         assert_eq!(verb(Method::PUT, "/b"), Verb::Other);
         assert_eq!(verb(Method::GET, "/b/k"), Verb::Get);
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_shows_counts_by_class() {
+    fn json_shows_counts_by_status_class() {
         let ledger = Ledger::default();
         ledger.answered(Verb::Put, 200);
         ledger.answered(Verb::Put, 412);

@@ -1,13 +1,12 @@
 //! An S3-compatible server for development and tests, embedded in `sakia dev`.
 //!
-//! Objects lie as files below a data folder and survive a restart; creation with `If-None-Match: *` is atomic; put and
-//! get take as long as on a fast cloud store; a ledger counts every request answered, so that a broker's own counts
-//! can be compared with it.
+//! Objects are stored as files and survive a restart. Readers never see a partial object, and exactly one of several
+//! concurrent PUTs with `If-None-Match: *` succeeds. PUTs and GETs have the latency of a fast cloud object store.
 //!
-//! Reading order: this page, [`http`](mod@http) (what happens to a request), [`ledger`], [`fault`], [`express`] (who gets into buckets of
-//! S3 Express), [`s3`] (operations), [`disk`]
-//! (files, named by `sakia_remote::path`).
-//! Invariant: an object is seen whole or not at all, and one of several racing creators wins.
+//! - `http` handles each request and injects the faults from `fault`.
+//! - `ledger` counts requests, so that tests can check a broker's own metrics against it.
+//! - `express` authenticates requests to S3 Express buckets.
+//! - `s3` implements the S3 operations on top of `disk`, which names files with `sakia_remote::path`.
 
 mod disk;
 mod express;
@@ -29,30 +28,31 @@ use tokio::sync::oneshot;
 use crate::disk::Disk;
 use crate::http::Front;
 
-/// How a bucket server is set up.
+/// The configuration of a bucket server.
 #[derive(Clone, Debug)]
 pub struct BucketConfig {
-    /// Folder of its objects; created if absent.
+    /// The directory that holds the objects. It is created if it does not exist.
     pub data: PathBuf,
-    /// Where it listens; port 0 takes a free one.
+    /// The address to listen on. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// Buckets that exist from the start.
+    /// The buckets to create at startup.
     pub buckets: Vec<String>,
-    /// Access key that requests must be signed with.
+    /// The access key that requests must be signed with.
     pub access_key: String,
-    /// Its secret.
+    /// The secret key that belongs to `access_key`.
     pub secret_key: String,
-    /// Least time from a put to its answer.
+    /// The minimum latency of a PUT.
     pub put_latency: Duration,
-    /// Least time from any other request to its answer.
+    /// The minimum latency of all other requests.
     pub get_latency: Duration,
-    /// How long a session lasts with a bucket whose name ends with `--x-s3`: such a bucket behaves like one of S3 Express.
+    /// The lifetime of an S3 Express session. Buckets whose names end in `--x-s3` behave as S3 Express directory
+    /// buckets.
     pub session_lasts: Duration,
 }
 
 impl BucketConfig {
-    /// What `sakia dev` uses: port 9000 on the loopback address, bucket `sakia-wal`, keys `sakia` / `sakia-secret`,
-    /// 5 ms for a put and 4 ms for a get.
+    /// Returns the defaults of `sakia dev`: `127.0.0.1:9000`, bucket `sakia-wal`, credentials `sakia` / `sakia-secret`,
+    /// and latencies of 5 ms per PUT and 4 ms per GET.
     #[must_use]
     pub fn new(data: PathBuf) -> Self {
         Self {
@@ -68,40 +68,46 @@ impl BucketConfig {
     }
 }
 
-/// Why a bucket server does not start.
+/// An error that prevents a bucket server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum BucketError {
-    /// The address cannot be taken.
+    /// The listen address could not be bound.
     #[error("bucket cannot listen on {address}: {error}; is another one running?")]
     Listen {
-        /// Where.
+        /// The configured listen address.
         address: SocketAddr,
-        /// Why not.
+        /// The underlying OS error.
         error: io::Error,
     },
-    /// The data folder cannot be used.
-    #[error("bucket cannot use its data folder {folder}: {error}", folder = folder.display())]
+    /// The data directory could not be opened or locked.
+    #[error("bucket cannot use its data directory {}: {error}", dir.display())]
     Data {
-        /// Which.
-        folder: PathBuf,
-        /// Why not.
+        /// The configured data directory.
+        dir: PathBuf,
+        /// The underlying OS error.
         error: io::Error,
     },
-    /// The runtime or its thread cannot be made.
+    /// The Tokio runtime or its thread could not be created.
     #[error("bucket cannot start its runtime: {0}")]
     Runtime(io::Error),
 }
 
-/// Serves until the process ends.
+/// Runs a server on the calling thread until the process exits.
+///
+/// # Errors
+/// [`BucketError`] if the server cannot start.
 pub fn run(config: BucketConfig) -> Result<(), BucketError> {
     let bucket = Bound::open(config)?;
-    tracing::info!(address = %bucket.address, "bucket listens");
+    tracing::info!(address = %bucket.address, "bucket server listening");
     let (_never_stopped, stop) = oneshot::channel();
     bucket.serve(stop);
     Ok(())
 }
 
-/// Serves on a thread of its own until stopped or dropped.
+/// Starts a server on a background thread. It runs until the returned handle is dropped.
+///
+/// # Errors
+/// [`BucketError`] if the server cannot start.
 pub fn start(config: BucketConfig) -> Result<RunningBucket, BucketError> {
     let bucket = Bound::open(config)?;
     let address = bucket.address;
@@ -111,7 +117,7 @@ pub fn start(config: BucketConfig) -> Result<RunningBucket, BucketError> {
     Ok(RunningBucket { address, stop: Some(stop_sender), thread: Some(thread) })
 }
 
-/// A bucket server on a thread.
+/// A handle to a bucket server on a background thread. Dropping it stops the server.
 #[derive(Debug)]
 pub struct RunningBucket {
     address: SocketAddr,
@@ -120,7 +126,7 @@ pub struct RunningBucket {
 }
 
 impl RunningBucket {
-    /// Where it listens.
+    /// Returns the address that the server is listening on.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -128,9 +134,9 @@ impl RunningBucket {
 }
 
 impl Drop for RunningBucket {
-    /// Closes all connections and waits for the thread.
+    /// Closes all connections and joins the server thread.
     fn drop(&mut self) {
-        // A receiver that is gone has stopped by itself.
+        // The send fails only if the server has already stopped.
         let _ = self.stop.take().map(|stop| stop.send(()));
         let _ = self.thread.take().map(JoinHandle::join);
     }
@@ -151,19 +157,20 @@ impl Bound {
         listener.set_nonblocking(true).map_err(listen)?;
         let address = listener.local_addr().map_err(listen)?;
         let disk = Disk::open(&config.data, &config.buckets);
-        let disk = disk.map_err(|error| BucketError::Data { folder: config.data.clone(), error })?;
+        let disk = disk.map_err(|error| BucketError::Data { dir: config.data.clone(), error })?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(BucketError::Runtime)?;
         Ok(Self { listener, address, runtime, front: Arc::new(Front::new(&config, disk)) })
     }
 
-    /// Returns when `stop` fires; open connections are cut.
+    /// Serves until `stop` fires, then drops all open connections.
     fn serve(self, stop: oneshot::Receiver<()>) {
         let Self { listener, runtime, front, .. } = self;
         runtime.block_on(async move {
-            let listener = tokio::net::TcpListener::from_std(listener).expect("inside a runtime with I/O");
+            let listener =
+                tokio::net::TcpListener::from_std(listener).expect("called inside a Tokio runtime with I/O enabled");
             tokio::spawn(accept(listener, front));
-            // Also ends when the sender is dropped.
+            // This also completes if the sender is dropped.
             let _ = stop.await;
         });
     }
@@ -174,12 +181,12 @@ async fn accept(listener: tokio::net::TcpListener, front: Arc<Front>) {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "bucket cannot accept a connection");
+                tracing::warn!(%error, "bucket server failed to accept a connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
-        // Small answers must not wait for an acknowledgement.
+        // Disable Nagle's algorithm, so that small responses are not delayed.
         let _ = stream.set_nodelay(true);
         let front = Arc::clone(&front);
         tokio::spawn(async move {

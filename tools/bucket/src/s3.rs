@@ -1,6 +1,6 @@
-//! The S3 operations there are, over files.
+//! The supported S3 operations, implemented on top of [`Disk`].
 //!
-//! Path: parsed and authenticated request → [`Disk`] → answer. Operations that are not here are answered with 501.
+//! Requests arrive parsed and authenticated. Any other operation fails with 501 Not Implemented.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -25,9 +25,9 @@ use s3s::{S3, S3Request, S3Response, S3Result, s3_error};
 use crate::disk::{Create, Disk, Entry, WriteError};
 use crate::express::{Door, is_directory_bucket};
 
-/// Names in one page of a listing.
+/// The maximum number of keys in one page of a listing.
 const PAGE: usize = 1000;
-/// Bytes read from a file at once.
+/// The number of bytes read from a file at a time.
 const READ_LENGTH: u64 = 256 * 1024;
 
 #[derive(Clone)]
@@ -59,11 +59,11 @@ impl S3 for Operations {
             None => Create::OrReplace,
             Some(ETagCondition::Any) => Create::Only,
             Some(ETagCondition::ETag(_)) => {
-                return Err(s3_error!(NotImplemented, "if-none-match knows only *"));
+                return Err(s3_error!(NotImplemented, "If-None-Match supports only *"));
             }
         };
         if input.if_match.is_some() {
-            return Err(s3_error!(NotImplemented, "if-match is not known"));
+            return Err(s3_error!(NotImplemented, "If-Match is not supported"));
         }
         let mut object = self.disk.begin().map_err(disk_error)?;
         let mut crc = 0;
@@ -74,8 +74,8 @@ impl S3 for Operations {
                 object.write(&bytes).map_err(disk_error)?;
             }
         }
-        if let Some(told) = &input.checksum_crc32c {
-            check_crc(told, crc)?;
+        if let Some(expected) = &input.checksum_crc32c {
+            check_crc(expected, crc)?;
         }
         if input.content_length.is_some_and(|length| u64::try_from(length) != Ok(object.length())) {
             return Err(s3_error!(IncompleteBody, "body of {} bytes", object.length()));
@@ -151,7 +151,7 @@ impl S3 for Operations {
         let input = request.input;
         let prefix = input.prefix.clone().unwrap_or_default();
         let bound = input.max_keys.and_then(|bound| usize::try_from(bound).ok()).unwrap_or(PAGE).min(PAGE);
-        // A continuation token is the last name (or common prefix) of the page before.
+        // A continuation token is the last key or common prefix of the previous page.
         let after = input.continuation_token.clone().or_else(|| input.start_after.clone());
         let page = if is_directory_bucket(&input.bucket) {
             check_directory_listing(&input)?;
@@ -188,7 +188,7 @@ impl S3 for Operations {
     ) -> S3Result<S3Response<CreateSessionOutput>> {
         self.check_bucket(&request.input.bucket)?;
         if !is_directory_bucket(&request.input.bucket) {
-            return Err(s3_error!(InvalidRequest, "sessions are for directory buckets"));
+            return Err(s3_error!(InvalidRequest, "sessions are supported only for directory buckets"));
         }
         let session = self.door.begin(&request.input.bucket, SystemTime::now());
         let credentials = SessionCredentials {
@@ -207,7 +207,7 @@ impl S3 for Operations {
     }
 
     async fn create_bucket(&self, request: S3Request<CreateBucketInput>) -> S3Result<S3Response<CreateBucketOutput>> {
-        // The name was checked by the S3 layer.
+        // The `s3s` layer has already validated the bucket name.
         self.disk.create_bucket(&request.input.bucket).map_err(disk_error)?;
         Ok(S3Response::new(CreateBucketOutput::default()))
     }
@@ -226,7 +226,8 @@ struct Page {
 }
 
 impl Operations {
-    /// One page of a directory bucket, which keeps no order of names. Here it is the wrong one, so that nobody relies on it.
+    /// Lists one page of a directory bucket. S3 Express guarantees no key order, so this returns keys in reverse order
+    /// to expose clients that rely on one.
     fn page_of_directory(
         &self,
         bucket: &str,
@@ -260,7 +261,8 @@ impl Operations {
         Some(page)
     }
 
-    /// One page; names that share `prefix` up to the next `delimiter` are shown as one common prefix.
+    /// Lists one page. Keys that are identical up to the first `delimiter` after `prefix` are rolled up into one common
+    /// prefix.
     fn page(
         &self,
         bucket: &str,
@@ -278,7 +280,7 @@ impl Operations {
                 return Some(page);
             }
             if let Some(common) = common_prefix(first, prefix, delimiter) {
-                // Past every name under it: no name goes on with the largest character.
+                // Skip every key under this prefix, assuming that no key continues with `char::MAX`.
                 after = Some(format!("{common}{}", char::MAX));
                 page.prefixes.push(CommonPrefix { prefix: Some(common) });
                 continue;
@@ -295,14 +297,18 @@ impl Operations {
     }
 }
 
-/// What directory buckets do not know. Source: Amazon S3 API reference, ListObjectsV2.
+/// Rejects the listing options that directory buckets do not support. See `ListObjectsV2` in the Amazon S3 API
+/// reference.
 fn check_directory_listing(input: &ListObjectsV2Input) -> S3Result<()> {
     let is_folder = |prefix: &String| prefix.is_empty() || prefix.ends_with('/');
     if input.start_after.is_some() || !input.prefix.as_ref().is_none_or(is_folder) {
-        return Err(s3_error!(InvalidRequest, "a directory bucket lists whole folders, from their beginning"));
+        return Err(s3_error!(
+            InvalidRequest,
+            "directory buckets require a prefix that ends in / and do not support start-after"
+        ));
     }
     if input.delimiter.as_ref().is_some_and(|delimiter| delimiter != "/") {
-        return Err(s3_error!(InvalidRequest, "a directory bucket knows no delimiter but /"));
+        return Err(s3_error!(InvalidRequest, "directory buckets support only / as a delimiter"));
     }
     Ok(())
 }
@@ -327,13 +333,13 @@ fn tag(entry: &Entry) -> ETag {
     ETag::Strong(entry.tag())
 }
 
-/// The checksum of a body as its header has it: big-endian, in base 64.
-fn check_crc(told: &str, crc: u32) -> S3Result<()> {
-    let is_right = base64_simd::STANDARD.decode_to_vec(told).is_ok_and(|bytes| bytes == crc.to_be_bytes());
-    if is_right { Ok(()) } else { Err(s3_error!(BadDigest, "the body has another CRC-32C than {told}")) }
+/// Checks a body's CRC-32C against the header value, which is big-endian and base64-encoded.
+fn check_crc(expected: &str, crc: u32) -> S3Result<()> {
+    let matches = base64_simd::STANDARD.decode_to_vec(expected).is_ok_and(|bytes| bytes == crc.to_be_bytes());
+    if matches { Ok(()) } else { Err(s3_error!(BadDigest, "the body's CRC-32C does not match {expected}")) }
 }
 
-/// 416 with the object's length, as HTTP wants it.
+/// Builds a 416 error with the object's length in `Content-Range`, as HTTP requires.
 fn unsatisfiable(entry: &Entry) -> s3s::S3Error {
     let mut error = s3_error!(InvalidRange, "the object has {} bytes", entry.length);
     let value = HeaderValue::from_str(&format!("bytes */{}", entry.length)).expect("digits are a valid header");
@@ -342,7 +348,7 @@ fn unsatisfiable(entry: &Entry) -> s3s::S3Error {
 }
 
 fn disk_error(error: io::Error) -> s3s::S3Error {
-    tracing::error!(%error, "bucket disk");
+    tracing::error!(%error, "bucket server disk operation failed");
     s3_error!(error, InternalError)
 }
 
@@ -350,7 +356,7 @@ async fn next(body: &mut StreamingBlob) -> Option<Result<Bytes, s3s::StdError>> 
     std::future::poll_fn(|context| Pin::new(&mut *body).poll_next(context)).await
 }
 
-/// The rest of a file, read piece by piece as the connection takes it.
+/// Streams part of a file in chunks, at the pace of the connection.
 struct FileBytes {
     file: File,
     rest: u64,

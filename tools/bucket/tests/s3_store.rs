@@ -1,7 +1,7 @@
-//! The broker's S3 store against the embedded bucket, over real sockets.
+//! Tests the broker's S3 client against the embedded bucket over real sockets.
 //!
-//! Every test starts its own server on a free port with its own data folder. The store's futures need no shard, so a
-//! small tokio runtime drives them.
+//! Each test starts its own server with a free port and its own data directory. The client's futures do not need a
+//! shard, so a small Tokio runtime drives them.
 
 use std::future::Future;
 use std::io::{Read, Write};
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 static NEXT_FOLDER: AtomicU32 = AtomicU32::new(0);
 
-/// A directory bucket, by its name.
+/// The name of an S3 Express directory bucket.
 const EXPRESS: &str = "sakia--use1-az1--x-s3";
 
 struct Server {
@@ -42,13 +42,13 @@ impl Server {
         self.start(Duration::from_mins(5), ([127, 0, 0, 1], 0).into());
     }
 
-    /// Sessions with its directory bucket last so long.
+    /// Starts or restarts the server with the given S3 Express session lifetime.
     fn start(&mut self, session_lasts: Duration, listen: SocketAddr) {
         self.bucket = None;
         let mut config = BucketConfig::new(self.folder.clone());
         config.buckets.push(EXPRESS.to_owned());
         (config.listen, config.session_lasts) = (listen, session_lasts);
-        self.bucket = Some(start(config).expect("a free port and a writable folder"));
+        self.bucket = Some(start(config).expect("a free port and a writable directory"));
     }
 
     fn address(&self) -> String {
@@ -72,14 +72,14 @@ impl Server {
         s3::open(&self.settings()).expect("threads start")
     }
 
-    /// Of the directory bucket.
+    /// Returns the client configuration for the directory bucket.
     fn express(&self) -> S3Settings {
         let mut settings = self.settings();
         settings.url.bucket = EXPRESS.to_owned();
         settings
     }
 
-    /// Sessions that clients have begun.
+    /// Returns the number of sessions that clients have created.
     fn sessions(&self) -> u64 {
         self.ledger()["other"]["2xx"].as_u64().unwrap_or(0)
     }
@@ -88,7 +88,7 @@ impl Server {
         let mut stream = TcpStream::connect(self.address()).expect("listening");
         stream.write_all(request.as_bytes()).expect("sent");
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("answered");
+        stream.read_to_string(&mut answer).expect("response is readable");
         let (_, body) = answer.split_once("\r\n\r\n").expect("a body");
         serde_json::from_str(body).expect("json")
     }
@@ -128,7 +128,7 @@ fn parts() -> Vec<Bytes> {
 }
 
 #[test]
-fn separate_parts_become_one_object_and_ranges_of_it_come_back() {
+fn multi_buffer_put_supports_ranged_gets() {
     let server = Server::new();
     let store = server.store();
     let (parts, whole) = (parts(), Bytes::from(parts().concat()));
@@ -149,7 +149,7 @@ fn separate_parts_become_one_object_and_ranges_of_it_come_back() {
 }
 
 #[test]
-fn bodies_may_be_checked_and_signed_where_a_store_asks_for_it() {
+fn put_supports_checksum_and_signed_payload() {
     let server = Server::new();
     let mut settings = server.settings();
     (settings.url.tells_checksum, settings.url.signs_payload) = (true, true);
@@ -161,7 +161,7 @@ fn bodies_may_be_checked_and_signed_where_a_store_asks_for_it() {
 }
 
 #[test]
-fn one_of_eight_racing_creators_wins() {
+fn exactly_one_concurrent_conditional_put_succeeds() {
     let server = Server::new();
     let stores: Vec<_> = (0..8).map(|_| server.store()).collect();
     wait(async {
@@ -171,7 +171,7 @@ fn one_of_eight_racing_creators_wins() {
             let mut attempts: Vec<_> =
                 stores.iter().map(|store| store.put(put(&name, &body, CreateOnly::Yes))).collect();
             let mut wins = 0;
-            // All are under way before the first is waited for.
+            // Poll all PUTs concurrently, so that they race.
             let mut results: Vec<Option<Result<(), StoreError>>> = vec![None; attempts.len()];
             std::future::poll_fn(|context| {
                 for (attempt, result) in attempts.iter_mut().zip(&mut results) {
@@ -209,7 +209,7 @@ fn objects_survive_a_restart_of_the_server() {
 }
 
 #[test]
-fn listing_pages_and_deleting_many_leave_the_rest() {
+fn list_and_bulk_delete_affect_only_requested_keys() {
     let server = Server::new();
     let store = server.store();
     wait(async {
@@ -230,13 +230,13 @@ fn listing_pages_and_deleting_many_leave_the_rest() {
 }
 
 #[test]
-fn the_ledger_equals_the_stores_own_count_to_the_request() {
+fn server_ledger_matches_client_metrics() {
     let server = Server::new();
     let store = server.store();
     wait(async {
         for number in 0..7 {
             let name = format!("p/{}", number % 5);
-            // Two of them exist already.
+            // Two of these PUTs fail because the key already exists.
             let _ = store.put(put(&name, &parts(), CreateOnly::Yes)).await;
             store.get(&key(&name), 0..1000).await.expect("read");
         }
@@ -257,12 +257,12 @@ fn the_ledger_equals_the_stores_own_count_to_the_request() {
     assert_eq!(counts.of(Verb::Put, StatusClass::ClientError), 2);
     assert_eq!(ledger["bytes_out"], json!(7000));
     assert_eq!(counts.received_bytes, 7000);
-    assert_eq!(ledger["bytes_in"], json!(5 * 500_010), "bytes of refused puts are not kept");
+    assert_eq!(ledger["bytes_in"], json!(5 * 500_010), "bytes of rejected PUTs are not counted");
     assert_eq!(counts.sent_bytes, 7 * 500_010);
 }
 
 #[test]
-fn a_server_that_hangs_ends_the_attempt_at_its_limit_and_is_used_again_after() {
+fn request_to_hung_server_times_out_and_client_recovers() {
     let server = Server::new();
     let store = server.store();
     wait(async {
@@ -279,14 +279,14 @@ fn a_server_that_hangs_ends_the_attempt_at_its_limit_and_is_used_again_after() {
         }
         server.fault("none");
         assert_eq!(store.get(&key("p/a"), 0..5).await.expect("read"), Bytes::from_static(&[0; 5]));
-        // The aborted put did not happen, or did: never something else under its name.
+        // The timed-out PUT may or may not have been applied.
         let again = store.put(put("p/b", &parts(), CreateOnly::Yes)).await;
         assert!(matches!(again, Ok(()) | Err(StoreError::Exists)), "{again:?}");
     });
 }
 
 #[test]
-fn a_put_whose_reply_is_lost_has_happened() {
+fn put_with_lost_response_is_applied() {
     let server = Server::new();
     let store = server.store();
     wait(async {
@@ -299,7 +299,7 @@ fn a_put_whose_reply_is_lost_has_happened() {
 }
 
 #[test]
-fn one_bit_of_every_third_body_is_spoilt_while_the_fault_is_on() {
+fn corruption_fault_flips_one_bit_in_every_third_get() {
     let server = Server::new();
     let store = server.store();
     wait(async {
@@ -333,7 +333,7 @@ fn one_bit_of_every_third_body_is_spoilt_while_the_fault_is_on() {
 }
 
 #[test]
-fn a_wrong_secret_and_a_wrong_bucket_are_refused_and_not_missing() {
+fn wrong_secret_or_bucket_is_rejected_not_missing() {
     let server = Server::new();
     let mut settings = server.settings();
     settings.credentials.as_mut().expect("keys are given").secret_key = "wrong".to_owned();
@@ -351,7 +351,7 @@ fn a_wrong_secret_and_a_wrong_bucket_are_refused_and_not_missing() {
 }
 
 #[test]
-fn a_server_that_is_gone_is_an_unknown_outcome_and_not_a_crash() {
+fn unreachable_server_yields_unknown_outcome() {
     let mut server = Server::new();
     let store = server.store();
     wait(store.put(put("p/a", &parts(), CreateOnly::Yes))).expect("created");
@@ -362,7 +362,7 @@ fn a_server_that_is_gone_is_an_unknown_outcome_and_not_a_crash() {
 }
 
 #[test]
-fn put_and_get_take_at_least_the_latency_that_was_set() {
+fn put_and_get_take_at_least_configured_latency() {
     let server = Server::new();
     let store = server.store();
     wait(async {
@@ -377,9 +377,9 @@ fn put_and_get_take_at_least_the_latency_that_was_set() {
 }
 
 #[test]
-fn a_session_with_an_express_bucket_serves_many_requests_and_the_next_one_begins_before_it_ends() {
+fn express_session_is_reused_and_renewed_before_expiry() {
     let mut server = Server::new();
-    // Clients renew sessions ten seconds before their end.
+    // Clients renew a session ten seconds before it expires.
     server.start(Duration::from_millis(10_800), ([127, 0, 0, 1], 0).into());
     let store = s3::open(&server.express()).expect("threads start");
     wait(async {
@@ -394,26 +394,26 @@ fn a_session_with_an_express_bucket_serves_many_requests_and_the_next_one_begins
     });
     let (counts, ledger) = (store.counters().counts(), server.ledger());
     assert_eq!(ledger["get"]["2xx"].as_u64(), Some(counts.of(Verb::Get, StatusClass::Success)), "{ledger}");
-    assert_eq!(ledger["get"]["4xx"], Value::Null, "none was sent with a session that is over");
+    assert_eq!(ledger["get"]["4xx"], Value::Null, "no request may use an expired session");
 }
 
 #[test]
-fn a_session_outlives_a_restart_of_the_bucket() {
+fn express_session_survives_server_restart() {
     let mut server = Server::new();
     let store = s3::open(&server.express()).expect("threads start");
     wait(store.put(put("p/a", &parts(), CreateOnly::Yes))).expect("created");
     let address = server.bucket.as_ref().expect("running").address();
     server.start(Duration::from_mins(5), address);
     wait(async {
-        // The first attempt may meet the old connection.
+        // The first attempt may fail on the stale connection.
         let _ = store.get(&key("p/a"), 0..5).await;
         store.get(&key("p/a"), 0..5).await.expect("read");
     });
-    assert_eq!(server.sessions(), 0, "no other session was begun");
+    assert_eq!(server.sessions(), 0, "the client must not create a new session");
 }
 
 #[test]
-fn an_express_bucket_gives_no_session_to_a_wrong_secret_and_nothing_is_sent_without_one() {
+fn wrong_secret_fails_session_creation_and_sends_no_put() {
     let server = Server::new();
     let mut settings = server.express();
     settings.credentials.as_mut().expect("keys are given").secret_key = "wrong".to_owned();

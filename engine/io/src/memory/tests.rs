@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn appended_bytes_are_leased_unchanged_while_the_tail_grows() {
+fn lease_is_unchanged_by_later_appends() {
     let arena = Arena::new(1 << 20);
     let mut writer = arena.chunk(2 * BLOCK).unwrap();
     assert_eq!(writer.append(b"first"), Some(0..5));
@@ -14,7 +14,7 @@ fn appended_bytes_are_leased_unchanged_while_the_tail_grows() {
 }
 
 #[test]
-fn blocks_cover_the_range_and_are_padded_with_zeros_in_used_memory_too() {
+fn block_lease_is_zero_padded_in_reused_memory() {
     let arena = Arena::new(1 << 20);
     let mut used = arena.chunk(4 * BLOCK).unwrap();
     used.append(&[0xff; 4 * BLOCK]).unwrap();
@@ -28,12 +28,12 @@ fn blocks_cover_the_range_and_are_padded_with_zeros_in_used_memory_too() {
     assert_eq!(blocks.copy_now(), expected);
     writer.append(&[2; 20]).unwrap();
     expected[10..30].fill(2);
-    assert_eq!(blocks.copy_now(), expected, "the last block grows under its lease");
+    assert_eq!(blocks.copy_now(), expected, "block lease sees later appends to its last block");
     assert_eq!(writer.blocks(0..BLOCK + 30).len(), 2 * BLOCK);
 }
 
 #[test]
-fn what_does_not_fit_is_not_appended() {
+fn append_beyond_capacity_writes_nothing() {
     let arena = Arena::new(1 << 20);
     let mut writer = arena.chunk(BLOCK).unwrap();
     writer.append(&[7; 4000]).unwrap();
@@ -45,7 +45,7 @@ fn what_does_not_fit_is_not_appended() {
 
 #[test]
 #[should_panic(expected = "is not filled yet")]
-fn bytes_above_filled_are_not_leased() {
+fn leasing_unfilled_bytes_panics() {
     let arena = Arena::new(1 << 20);
     let mut writer = arena.chunk(BLOCK).unwrap();
     writer.append(b"x").unwrap();
@@ -53,12 +53,12 @@ fn bytes_above_filled_are_not_leased() {
 }
 
 #[test]
-fn the_budget_counts_until_the_last_lease_is_gone() {
+fn budget_is_released_when_last_lease_drops() {
     let arena = Arena::new(4 * BLOCK);
     let mut writer = arena.chunk(3 * BLOCK).unwrap();
     assert_eq!(arena.in_use(), 4 * BLOCK);
     let full = arena.chunk(BLOCK).err().unwrap();
-    assert_eq!(full, ArenaFull { budget: 4 * BLOCK, in_use: 4 * BLOCK, wanted: BLOCK });
+    assert_eq!(full, ArenaFull { budget: 4 * BLOCK, in_use: 4 * BLOCK, requested: BLOCK });
     writer.append(b"kept").unwrap();
     let lease = writer.lease(0..4);
     assert!(writer.is_shared());
@@ -69,7 +69,7 @@ fn the_budget_counts_until_the_last_lease_is_gone() {
 }
 
 #[test]
-fn parts_of_all_sizes_are_aligned_apart_and_join_again() {
+fn allocations_are_aligned_disjoint_and_coalesce() {
     let arena = Arena::new(64 << 20);
     let mut state: u64 = 7;
     let mut next = |below: usize| {
@@ -95,12 +95,12 @@ fn parts_of_all_sizes_are_aligned_apart_and_join_again() {
     drop(kept);
     assert_eq!(arena.in_use(), 0);
     let state = arena.0.locked();
-    assert!(state.free[..ORDERS - 1].iter().all(BTreeSet::is_empty), "all halves are joined");
+    assert!(state.free[..ORDERS - 1].iter().all(BTreeSet::is_empty), "all buddies are coalesced");
     assert!(state.regions.len() <= FREE_REGIONS_MAX);
 }
 
 #[test]
-fn a_read_buffer_shows_only_what_was_put() {
+fn read_buffer_exposes_only_filled_bytes() {
     let arena = Arena::new(BLOCK);
     let mut first = ReadBuffer::new(&arena, BLOCK);
     let beyond_the_budget = ReadBuffer::new(&arena, 8 * BLOCK);
@@ -113,7 +113,7 @@ fn a_read_buffer_shows_only_what_was_put() {
 }
 
 #[test]
-fn the_last_block_can_be_taken_as_a_copy() {
+fn last_block_is_copied_to_bounce_buffer() {
     let arena = Arena::new(1 << 20);
     let mut writer = arena.chunk(2 * BLOCK).unwrap();
     writer.append(&[3; BLOCK + 1]).unwrap();
@@ -126,7 +126,7 @@ fn the_last_block_can_be_taken_as_a_copy() {
 }
 
 #[test]
-fn reads_above_the_budget_have_memory_of_their_own_small_and_large() {
+fn read_buffers_beyond_budget_allocate_outside_arena() {
     let arena = Arena::new(BLOCK);
     for len in [2 * BLOCK, MAPPED_BYTES_MIN - BLOCK, MAPPED_BYTES_MIN, 3 * MAPPED_BYTES_MIN] {
         let mut read = ReadBuffer::new(&arena, len);

@@ -1,6 +1,6 @@
-//! What happens at which virtual time: events in the order of their time, and of their entry within one time.
+//! A priority queue of events, ordered by virtual time and then by insertion order.
 //!
-//! Pure. Invariant: the order depends on times and entries only, never on addresses or hashes.
+//! The order is deterministic: it never depends on addresses or hashes.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -32,7 +32,7 @@ impl<E> Agenda<E> {
         self.entries.peek().map(|entry| entry.at)
     }
 
-    /// The first event whose time has come.
+    /// Removes and returns the earliest event that is due at `now`.
     pub(crate) fn take_due(&mut self, now: Moment) -> Option<E> {
         if self.next_at()? > now {
             return None;
@@ -42,7 +42,7 @@ impl<E> Agenda<E> {
 }
 
 impl<E> Ord for Entry<E> {
-    /// Reversed: the heap gives its greatest entry, which is to be the earliest.
+    /// The order is reversed, because `BinaryHeap` is a max-heap and the earliest entry must come first.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.number).cmp(&(self.at, self.number))
     }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_within_one_time_in_the_order_of_their_entry() {
+    fn events_are_ordered_by_time_then_insertion() {
         let at = |millis| Moment::START + Duration::from_millis(millis);
         let mut agenda = Agenda::new();
         for (millis, event) in [(3, 'd'), (1, 'a'), (2, 'b'), (2, 'c'), (9, 'z')] {

@@ -1,15 +1,15 @@
-//! Virtual time: one monotonic clock for the whole world and a wall clock for each machine.
+//! Simulated wall clocks.
 //!
-//! Pure. Monotonic time moves only when the world says so and never goes back. A machine's wall clock runs beside
-//! it at its own rate and may be set forward or back at any moment, as a badly synchronised machine's is.
-//! Invariant: nothing done to a wall clock changes monotonic time.
+//! The simulation has one monotonic clock, which only the `World` advances. Each machine also has a wall clock that can
+//! drift and jump in either direction, like a badly synchronized real clock. Changing a wall clock never affects
+//! monotonic time.
 
 use crate::moment::Moment;
 
-/// Where every wall clock starts: 2026-01-01T00:00:00Z, in milliseconds since 1970.
+/// The initial value of every wall clock: 2026-01-01T00:00:00Z, in milliseconds since the Unix epoch.
 pub const WALL_CLOCK_START_MS: i64 = 1_767_225_600_000;
 
-/// One machine's wall clock: `reading` was right at monotonic `since`; from there it runs at 1 + rate.
+/// A machine's wall clock. It read `reading_ns` at monotonic time `since` and has drifted by `rate_ppm` since then.
 #[derive(Clone, Debug)]
 pub(crate) struct WallClock {
     since: Moment,
@@ -23,17 +23,17 @@ impl WallClock {
     }
 
     pub(crate) fn read_ms(&self, now: Moment) -> i64 {
-        i64::try_from(self.read_ns(now) / 1_000_000).expect("simulated dates fit 64 bits of milliseconds")
+        i64::try_from(self.read_ns(now) / 1_000_000).expect("wall clock in milliseconds fits in i64")
     }
 
-    /// From `now` on the clock gains (or loses, if negative) this many microseconds per second.
+    /// Sets the drift from `now` on, in microseconds gained per second. A negative rate loses time.
     pub(crate) fn drift(&mut self, now: Moment, rate_ppm: i64) {
-        assert!(rate_ppm > -1_000_000, "a wall clock that runs backwards is a jump");
+        assert!(rate_ppm > -1_000_000, "drift must not stop or reverse the clock; use a jump instead");
         self.settle(now);
         self.rate_ppm = rate_ppm;
     }
 
-    /// Sets the clock forward (positive) or back (negative).
+    /// Moves the clock forward (positive) or backward (negative).
     pub(crate) fn jump_ms(&mut self, now: Moment, by_ms: i64) {
         self.settle(now);
         self.reading_ns += i128::from(by_ms) * 1_000_000;
@@ -45,7 +45,7 @@ impl WallClock {
     }
 
     fn read_ns(&self, now: Moment) -> i128 {
-        let elapsed = i128::try_from((now - self.since).as_nanos()).expect("simulated spans fit 127 bits");
+        let elapsed = i128::try_from((now - self.since).as_nanos()).expect("elapsed nanoseconds fit in i128");
         self.reading_ns + elapsed + elapsed * i128::from(self.rate_ppm) / 1_000_000
     }
 }
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drifting_clock_gains_its_rate_and_keeps_what_it_gained() {
+    fn drift_accumulates_and_persists_after_rate_change() {
         let mut clock = WallClock::new();
         clock.drift(second(10), 1000);
         assert_eq!(clock.read_ms(second(20)), WALL_CLOCK_START_MS + 20_010);
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_back_moves_the_reading_by_exactly_that_much() {
+    fn backward_jump_shifts_clock_exactly() {
         let mut clock = WallClock::new();
         clock.jump_ms(second(5), -3000);
         assert_eq!(clock.read_ms(second(5)), WALL_CLOCK_START_MS + 2000);

@@ -1,6 +1,7 @@
-//! Faults a test asks for: of the network, of one machine's disk, of one machine's clock.
+//! Fault injection for the network, disks and clocks.
 //!
-//! Each takes effect at once and lasts until it is healed. None of them draws from the world's chance by itself.
+//! A fault takes effect immediately and lasts until it is healed. Injecting one does not itself consume the
+//! simulation's random numbers.
 
 use std::cell::RefCell;
 use std::io;
@@ -17,13 +18,13 @@ use crate::sim::network::{Alter, Site};
 use crate::sim::state::State;
 use crate::sim::world::Machine;
 
-/// Links between machines. A cut link holds bytes; a sender gives up after `NetworkTimes::give_up`.
+/// Injects network faults. A partitioned link holds back bytes, and the sender times out after `NetworkTimes::timeout`.
 pub struct NetworkControl {
     pub(crate) state: Rc<RefCell<State>>,
 }
 
 impl NetworkControl {
-    /// Nothing passes between the two, in either direction.
+    /// Blocks traffic between two machines in both directions.
     pub fn cut(&self, one: &Machine, other: &Machine) {
         self.cut_one_way(one, other);
         self.cut_one_way(other, one);
@@ -35,7 +36,7 @@ impl NetworkControl {
         state.serve_woken();
     }
 
-    /// Cuts a machine off from all others that exist now.
+    /// Partitions a machine from all other machines that currently exist.
     pub fn isolate(&self, machine: &Machine) {
         let state = &mut *self.state.borrow_mut();
         for other in (0..state.machines.len()).map(Site).filter(|other| *other != machine.site()) {
@@ -45,7 +46,7 @@ impl NetworkControl {
         state.serve_woken();
     }
 
-    /// Both directions pass again; what was held goes on.
+    /// Restores both directions between two machines and delivers the bytes that were held back.
     pub fn heal(&self, one: &Machine, other: &Machine) {
         let state = &mut *self.state.borrow_mut();
         state.network.heal(state.now, one.site(), other.site());
@@ -53,50 +54,52 @@ impl NetworkControl {
         state.serve_woken();
     }
 
-    /// Every link passes, as fast as the world's defaults.
+    /// Removes all network faults and restores the default latency on every link.
     pub fn heal_all(&self) {
         let state = &mut *self.state.borrow_mut();
         state.network.heal_all(state.now);
         state.serve_woken();
     }
 
-    /// One way between the two takes this long from now on, in both directions.
+    /// Sets the one-way latency between two machines, in both directions.
     pub fn delay(&self, one: &Machine, other: &Machine, latency: Range<Duration>) {
         let state = &mut *self.state.borrow_mut();
         state.network.set_latency(one.site(), other.site(), Some(latency.clone()));
         state.network.set_latency(other.site(), one.site(), Some(latency));
     }
 
-    /// What one machine sends to the other goes through `alter` from now on, one send after the other, until it is replaced by
-    /// `None` or everything is healed. TCP's sum is weak, and hosts damage bytes as well.
+    /// Passes every send from `from` to `to` through `corruptor`, until it is replaced with `None` or `heal_all` is
+    /// called.
+    ///
+    /// This models corruption by hosts, and corruption that TCP's weak checksum misses.
     pub fn alter_one_way(&self, from: &Machine, to: &Machine, alter: Option<Alter>) {
         self.state.borrow_mut().network.set_alter(from.site(), to.site(), alter);
     }
 }
 
-/// One machine's disk. Paths are the machine's own: every machine may have its `/data`.
+/// Inspects a machine's disk and injects faults into it. Each machine has its own file system namespace.
 pub struct DiskControl {
     pub(crate) state: Rc<RefCell<State>>,
     pub(crate) site: Site,
 }
 
 impl DiskControl {
-    /// Writes, cuts and replacements fail; a failed write may be partly there.
+    /// Makes writes, truncations and file replacements fail. A failed write may be partially applied.
     pub fn fail_writes(&self, failing: Failing) {
         self.with(|disk| disk.failing_writes = Some(failing));
     }
 
-    /// Syncs fail, and give up the bytes they were to make durable (R6).
+    /// Makes syncs fail. The data that a failed sync covered may be lost even if a later sync succeeds (R6).
     pub fn fail_syncs(&self, failing: Failing) {
         self.with(|disk| disk.failing_syncs = Some(failing));
     }
 
-    /// Every operation takes this much longer.
+    /// Adds this latency to every operation.
     pub fn slow(&self, by: Duration) {
         self.with(|disk| disk.slow_by = by);
     }
 
-    /// Neither fails nor is slow.
+    /// Removes injected write failures, sync failures and latency.
     pub fn heal(&self) {
         self.with(|disk| {
             disk.failing_writes = None;
@@ -105,28 +108,40 @@ impl DiskControl {
         });
     }
 
-    /// The file as the machine sees it now.
+    /// Returns the current contents of a file, including unsynced data.
+    ///
+    /// # Errors
+    /// Fails if `path` does not name a file.
     pub fn content(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         self.with(|disk| read_whole(disk, path.as_ref()))
     }
 
-    /// The file from a position on; nothing if it is shorter.
+    /// Returns the contents of a file from `position` on, which are empty if the file is shorter.
+    ///
+    /// # Errors
+    /// Fails if `path` does not name a file.
     pub fn content_from(&self, path: impl AsRef<Path>, position: u64) -> io::Result<Vec<u8>> {
         self.with(|disk| {
             let node = disk.find(path.as_ref())?;
             let left = disk.len(node).saturating_sub(position);
-            let mut content = vec![0; usize::try_from(left).expect("a simulated file fits in memory")];
+            let mut content = vec![0; usize::try_from(left).expect("simulated file fits in memory")];
             disk.read(node, position, &mut content)?;
             Ok(content)
         })
     }
 
-    /// Names in a folder, sorted.
+    /// Returns the sorted entry names of a directory.
+    ///
+    /// # Errors
+    /// Fails if `path` does not name a directory.
     pub fn names(&self, path: impl AsRef<Path>) -> io::Result<Vec<String>> {
         self.with(|disk| Ok(disk.list(path.as_ref())?.into_iter().map(|entry| entry.name).collect()))
     }
 
-    /// Puts these bytes into the file behind everyone's back, as bit rot does.
+    /// Silently overwrites bytes of a file to simulate corruption.
+    ///
+    /// # Errors
+    /// Fails if `path` does not name a file.
     pub fn damage(&self, path: impl AsRef<Path>, position: u64, bytes: &[u8]) -> io::Result<()> {
         self.with(|disk| {
             let node = disk.open(path.as_ref(), Absent::Refuse)?;
@@ -136,7 +151,10 @@ impl DiskControl {
         })
     }
 
-    /// From now on the block that holds this position cannot be read (EIO).
+    /// Makes reads of the block that contains `position` fail with `EIO`.
+    ///
+    /// # Errors
+    /// Fails if `path` does not exist.
     pub fn lose_block(&self, path: impl AsRef<Path>, position: u64) -> io::Result<()> {
         self.with(|disk| {
             let node = disk.find(path.as_ref())?;
@@ -150,20 +168,20 @@ impl DiskControl {
     }
 }
 
-/// One machine's wall clock; monotonic time is the same everywhere and cannot be set.
+/// Controls a machine's wall clock. Monotonic time is shared by all machines and cannot be changed.
 pub struct ClockControl {
     pub(crate) state: Rc<RefCell<State>>,
     pub(crate) site: Site,
 }
 
 impl ClockControl {
-    /// Gains this many microseconds per second from now on (negative: loses).
+    /// Sets the drift in microseconds gained per second. A negative rate loses time.
     pub fn drift(&self, rate_ppm: i64) {
         let state = &mut *self.state.borrow_mut();
         state.machines[self.site.0].clock.drift(state.now, rate_ppm);
     }
 
-    /// Forward (positive) or back (negative).
+    /// Moves the clock forward (positive) or backward (negative).
     pub fn jump_ms(&self, by_ms: i64) {
         let state = &mut *self.state.borrow_mut();
         state.machines[self.site.0].clock.jump_ms(state.now, by_ms);

@@ -1,10 +1,12 @@
-//! One machine's disk: a tree of names over file images, with what would survive a crash or a power loss.
+//! A simulated file system that models what survives a process kill or a power loss.
 //!
-//! Pure. Two trees are kept: the one the running system sees, and the one on the platter. A change of names (create,
-//! rename, remove) waits in a journal until the folder it touches is synced; a power loss keeps a prefix of the
-//! waiting changes, as an ordered journal does. Syncing a file makes its bytes durable, not its name: whoever
-//! creates a file must sync the folder too. A killed process loses neither: the page cache outlives it.
-//! Failures are those of a real disk: a failed write may be partly there, a failed sync gives its bytes up (R6).
+//! It keeps two directory trees: the live one that processes see, and the durable one. A namespace change (create,
+//! rename or remove) stays in a journal until a directory that it touches is synced. A power loss keeps a prefix of the
+//! journal, as an ordered journaling file system does. Syncing a file makes its data durable but not its directory
+//! entry. Killing a process loses neither, because the page cache survives.
+//!
+//! Failures behave as on a real disk: a failed write may be partially applied, and a failed sync may lose the data that
+//! it covered (R6).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,10 +20,10 @@ pub(crate) mod image;
 use image::{FileImage, SyncMark, os_error, parts_of_a_torn_write};
 
 const ROOT: Node = Node(0);
-/// After so many removals the files nobody can reach any more are freed.
+/// Unreachable inodes are garbage collected after this many removals.
 const SWEEP_AFTER_REMOVALS: usize = 64;
 
-/// A file or folder, as an inode number.
+/// The inode number of a file or directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Node(u64);
 
@@ -34,36 +36,36 @@ pub(crate) struct Entry {
     pub(crate) len: u64,
 }
 
-/// Whether opening a name that is not there makes a file.
+/// What `open` does if the path does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Absent {
     Create,
     Refuse,
 }
 
-/// A change of names that its folders were not yet synced after.
+/// A namespace change that is not durable yet.
 #[derive(Debug)]
 struct Change {
     removes: Option<(Node, String)>,
     sets: Option<(Node, String, Node)>,
 }
 
-/// Which operations fail from now on: those on paths that contain a text, the next `times` of them.
+/// A disk fault that fails the next `times` operations on paths that contain `path_contains`.
 #[derive(Clone, Debug)]
 pub struct Failing {
     pub path_contains: String,
     pub times: u64,
-    /// What the caller sees, as an error number of the operating system; `libc::EIO` is a broken disk.
+    /// The `errno` that the operations fail with, for example `libc::EIO` for a broken disk.
     pub error: i32,
 }
 
 impl Failing {
-    /// Every operation on the disk fails with EIO.
+    /// Fails every operation with `EIO`.
     pub fn all() -> Failing {
         Failing { path_contains: String::new(), times: u64::MAX, error: libc::EIO }
     }
 
-    /// The next operation fails with EIO.
+    /// Fails the next operation with `EIO`.
     pub fn next() -> Failing {
         Failing { times: 1, ..Failing::all() }
     }
@@ -92,9 +94,9 @@ pub(crate) struct Disk {
     removals: usize,
     pub(crate) failing_writes: Option<Failing>,
     pub(crate) failing_syncs: Option<Failing>,
-    /// Blocks that cannot be read, by file and position.
+    /// Unreadable blocks, by inode and byte position.
     pub(crate) bad_blocks: BTreeSet<(Node, u64)>,
-    /// Added to every operation.
+    /// Extra latency added to every operation.
     pub(crate) slow_by: Duration,
 }
 
@@ -117,7 +119,7 @@ impl Disk {
         }
     }
 
-    // Open files. Each `open` of a file or folder needs one `close`; a crash closes all.
+    // Operations on open files. Every `open` needs a matching `close`, and a crash closes everything.
 
     pub(crate) fn open(&mut self, path: &Path, absent: Absent) -> io::Result<Node> {
         let node = match (self.find(path), absent) {
@@ -129,7 +131,7 @@ impl Disk {
     }
 
     pub(crate) fn close(&mut self, node: Node) {
-        let uses = self.open.get_mut(&node).expect("only open files are closed");
+        let uses = self.open.get_mut(&node).expect("closed a file that is not open");
         *uses -= 1;
         if *uses == 0 {
             self.open.remove(&node);
@@ -148,7 +150,7 @@ impl Disk {
         Ok(self.file(node)?.read(position, into))
     }
 
-    /// A failing write is partly there: its error says nothing about which part.
+    /// Writes `bytes` at `position`. If the write fails, a random subset of its blocks is still applied.
     pub(crate) fn write(&mut self, node: Node, position: u64, bytes: &[u8], random: &mut Random) -> io::Result<()> {
         if let Some(error) = fail_now(&mut self.failing_writes, self.paths.get(&node)) {
             self.write_torn(node, position, bytes, random);
@@ -158,15 +160,15 @@ impl Disk {
         Ok(())
     }
 
-    /// Changes bytes that are there, whatever fails at the moment.
+    /// Overwrites existing bytes, ignoring injected faults.
     pub(crate) fn overwrite(&mut self, node: Node, position: u64, bytes: &[u8]) -> io::Result<()> {
         let file = self.file_mut(node)?;
-        assert!(position + image::wide(bytes.len()) <= file.len(), "only bytes that are there can be damaged");
+        assert!(position + image::wide(bytes.len()) <= file.len(), "cannot corrupt bytes beyond the end of the file");
         file.write(position, bytes);
         Ok(())
     }
 
-    /// What a process left of a write when it died before its end.
+    /// Applies a random subset of a write's blocks, as if the process had died during the write.
     pub(crate) fn write_torn(&mut self, node: Node, position: u64, bytes: &[u8], random: &mut Random) {
         let parts = parts_of_a_torn_write(position, bytes.len(), random);
         if let Ok(file) = self.file_mut(node) {
@@ -176,7 +178,7 @@ impl Disk {
         }
     }
 
-    /// Space is not counted; it is missing when writes fail.
+    /// Simulates preallocation. Disk space is not tracked, so this fails only when write failures are injected.
     pub(crate) fn reserve(&mut self, node: Node) -> io::Result<()> {
         fail_now(&mut self.failing_writes, self.paths.get(&node)).map_or(Ok(()), Err)
     }
@@ -189,7 +191,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Nothing to mark for a folder: its sync covers what was changed until it ends.
+    /// Starts a sync. Returns `None` for a directory, whose sync covers all changes made until it completes.
     pub(crate) fn begin_sync(&mut self, node: Node) -> Option<SyncMark> {
         self.files.get_mut(&node).map(FileImage::begin_sync)
     }
@@ -214,7 +216,7 @@ impl Disk {
         }
     }
 
-    /// Whether the lock was free; a crash frees all locks.
+    /// Tries to lock an inode and returns whether it succeeded. A crash releases all locks.
     pub(crate) fn lock(&mut self, node: Node) -> bool {
         self.locked.insert(node)
     }
@@ -223,7 +225,7 @@ impl Disk {
         self.locked.remove(&node);
     }
 
-    // Names.
+    // Namespace operations.
 
     pub(crate) fn find(&self, path: &Path) -> io::Result<Node> {
         let mut node = ROOT;
@@ -259,7 +261,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Atomic; takes the place of a file of the new name.
+    /// Renames atomically, replacing an existing file at `to`.
     pub(crate) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let node = self.find(from)?;
         if to != from && to.starts_with(from) {
@@ -294,18 +296,15 @@ impl Disk {
         self.removals_of(path)?.iter().try_for_each(|inside| self.remove_name(inside))
     }
 
-    /// What a process left of a folder when it died while it removed it.
+    /// Removes a random prefix of a directory tree, as if the process had died during `remove_dir_all`.
     pub(crate) fn remove_dir_torn(&mut self, path: &Path, random: &mut Random) {
         if let Ok(removals) = self.removals_of(path) {
             let done = random.index(removals.len() + 1);
-            removals[..done]
-                .iter()
-                .try_for_each(|inside| self.remove_name(inside))
-                .expect("these names were just listed");
+            removals[..done].iter().try_for_each(|inside| self.remove_name(inside)).expect("entries were just listed");
         }
     }
 
-    /// The folder and all names in it, each after what is in it.
+    /// Returns the directory and all its descendants, children before parents.
     fn removals_of(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         let names = self.folders.get(&self.find(path)?).ok_or_else(|| os_error(libc::ENOTDIR))?;
         let mut removals = Vec::new();
@@ -321,7 +320,7 @@ impl Disk {
         Ok(removals)
     }
 
-    /// Sorted by name.
+    /// Lists a directory, sorted by name.
     pub(crate) fn list(&self, path: &Path) -> io::Result<Vec<Entry>> {
         let names = self.folders.get(&self.find(path)?).ok_or_else(|| os_error(libc::ENOTDIR))?;
         let entry = |(name, node): (&String, &Node)| Entry {
@@ -332,16 +331,17 @@ impl Disk {
         Ok(names.iter().map(entry).collect())
     }
 
-    // The end of a process, and of the power.
+    // Crashes.
 
-    /// The process is gone: its files are closed, its locks free; bytes and names stay.
+    /// Simulates a process kill, which closes files and releases locks but keeps all data and directory entries.
     pub(crate) fn kill(&mut self) {
         self.open.clear();
         self.locked.clear();
         self.sweep();
     }
 
-    /// Unsynced names go back to a point in the journal, unsynced blocks to one of their images since their sync.
+    /// Simulates a power loss. A random prefix of the journal survives, and each unsynced block reverts to one of its
+    /// versions since the last sync.
     pub(crate) fn lose_power(&mut self, random: &mut Random) {
         let kept = random.index(self.journal.len() + 1);
         for change in std::mem::take(&mut self.journal).into_iter().take(kept) {
@@ -411,7 +411,7 @@ impl Disk {
         }
     }
 
-    /// Frees what neither tree, nor the journal, nor an open file leads to.
+    /// Frees inodes that are not reachable from either tree, the journal or an open file.
     fn sweep(&mut self) {
         self.removals = 0;
         let mut reached: BTreeSet<Node> = self.open.keys().copied().chain([ROOT]).collect();

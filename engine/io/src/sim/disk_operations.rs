@@ -1,7 +1,7 @@
-//! Disk operations of a shard: what they do when their time has come, and what a crash leaves of those in flight.
+//! Executes simulated disk operations, and decides what a crash leaves of those in flight.
 //!
-//! Invariant: an operation takes effect at its completion and not before; a crash may leave any part of a write,
-//! and either side of a change of names.
+//! An operation takes effect only when it completes. A crash may apply any part of an in-flight write, and may or may
+//! not apply an in-flight namespace change.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::sim::network::{Site, Waiter};
 use crate::sim::random::Random;
 use crate::sim::state::{Pending, Resource, State, Written, bytes_of};
 
-/// The file whose lock stands for a folder's.
+/// The name of the lock file within a locked directory.
 const LOCK_NAME: &str = ".lock";
 
 impl State {
@@ -37,7 +37,8 @@ impl State {
             }
             _ => None,
         };
-        // A device may read the last block early or late while it grows: both must do.
+        // A real device may read a growing last block at any time during the write, so simulate both the earliest and
+        // the latest read.
         let written = match &op {
             Op::Write { blocks, .. } if self.random.chance(1, 2) => Some(Written(blocks.copy_now())),
             _ => None,
@@ -87,12 +88,12 @@ impl State {
             | Op::Connect { .. }
             | Op::Recv { .. }
             | Op::Send { .. }
-            | Op::Shutdown { .. } => unreachable!("these do not wait for the disk"),
+            | Op::Shutdown { .. } => unreachable!("not a disk operation"),
         };
         self.complete(waiter, kind, outcome);
     }
 
-    /// What is left on disk of the operations of a process that died while they were in flight.
+    /// Applies the partial effect of a disk operation that was in flight when its process died.
     pub(crate) fn abandon_disk_operation(&mut self, site: Site, shard: usize, pending: &mut Pending) {
         let Pending::Disk { op, written, .. } = pending else { return };
         match op {
@@ -115,14 +116,16 @@ impl State {
             }
             Op::Fs(FsCall::RemoveDirAll(path)) => self.machines[site.0].disk.remove_dir_torn(path, &mut self.random),
             Op::Fs(_) if self.random.chance(1, 2) => {
-                let Op::Fs(call) = std::mem::replace(op, Op::Close { number: 0 }) else { unreachable!("just matched") };
+                let Op::Fs(call) = std::mem::replace(op, Op::Close { number: 0 }) else {
+                    unreachable!("variant was just matched")
+                };
                 drop(self.call(shard, call));
             }
             _ => {}
         }
     }
 
-    /// Replacing is a write, a sync, a rename and a sync: the crash may lie between any two.
+    /// Simulates a crash between any two steps of a file replacement: write, sync, rename and directory sync.
     fn abandon_replace(&mut self, site: Site, shard: usize, path: PathBuf, content: Vec<u8>) {
         match self.random.below(4) {
             0 => {}
@@ -158,7 +161,7 @@ impl State {
         self.machines[site.0].disk.write(node, position, bytes, &mut self.random)
     }
 
-    /// The file, and whether it may be written.
+    /// Returns the handle's inode, and an `EBADF` error if the file is not open for writing.
     fn file(&self, shard: usize, handle: &crate::driver::Handle) -> (Node, io::Result<()>) {
         match self.resource(shard, handle) {
             Resource::File { node, writable: true } => (node, Ok(())),
@@ -222,7 +225,7 @@ fn read(disk: &Disk, node: Node, position: u64, mut buffer: ReadBuffer) -> io::R
 
 pub(crate) fn read_whole(disk: &mut Disk, path: &Path) -> io::Result<Vec<u8>> {
     let node = disk.find(path)?;
-    let mut content = vec![0; usize::try_from(disk.len(node)).expect("a simulated file fits in memory")];
+    let mut content = vec![0; usize::try_from(disk.len(node)).expect("simulated file fits in memory")];
     disk.read(node, 0, &mut content)?;
     Ok(content)
 }

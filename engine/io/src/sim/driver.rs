@@ -1,7 +1,7 @@
-//! `Simulated`: one shard's driver into the state that all shards of a world share.
+//! The simulated driver, which forwards a shard's operations to the state that all shards of a `World` share.
 //!
-//! Thin: everything happens in `state`. Invariant: closures of `blocking` and the drop of abandoned operations run
-//! while the state is not borrowed, because they may wake tasks of other shards.
+//! Blocking closures run, and abandoned operations are dropped, only while the state is not borrowed, because both can
+//! wake tasks on other shards.
 
 use std::cell::RefCell;
 use std::io;
@@ -35,7 +35,7 @@ impl Driver for Simulated {
     }
 
     fn turn(&mut self, wait: Wait, completions: &mut Vec<Completion>) {
-        assert!(wait == Wait::No, "only the world moves a simulated clock");
+        assert!(wait == Wait::No, "the simulated driver cannot block; only the World advances time");
         let closures = {
             let mut state = self.state.borrow_mut();
             let shard = &mut state.shards[self.shard];
@@ -78,7 +78,7 @@ impl Driver for Simulated {
     }
 }
 
-/// The world asks each shard whether it is ready.
+/// Does nothing, because the `World` polls each shard for readiness.
 struct NoWake;
 
 impl RemoteWake for NoWake {

@@ -1,11 +1,13 @@
-//! The simulator: machines with disks, clocks and shards, in one thread, under a seed, in virtual time.
+//! A deterministic simulator that runs machines, disks, clocks and shards on one thread in virtual time.
 //!
-//! The same scheduler as in production runs over `Simulated` drivers; a run is a function of its seed.
-//! Reading order: `world` (what tests use), `controls` (faults), `state` (operations and time), `disk_operations`,
-//! `network_operations`, `driver`, `seeds` (a test under many); and the pure models `disk`, `network`, `clock`, `agenda`, `random`, `trace`.
+//! The production executor runs on simulated drivers, and a run depends only on its seed. A failing run prints its
+//! seed, and `World::new(seed)` with the same test reproduces it.
 //!
-//! Invariant: virtual time moves only when no shard can run, or by the seeded cost of a step; nothing reads a real clock.
-//! A failing run prints its seed; `World::new(seed)` and the same program repeat it.
+//! - `world` is the API for tests, `controls` injects faults, and `seeds` runs a test with many seeds.
+//! - `driver`, `state`, `disk_operations` and `network_operations` execute a shard's operations.
+//! - `disk`, `network`, `clock`, `event_queue`, `random` and `trace` are the underlying models. They perform no I/O.
+//!
+//! Virtual time advances only when no shard can run, or by the random cost of a step. Nothing reads a real clock.
 
 mod agenda;
 mod clock;

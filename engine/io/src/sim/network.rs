@@ -1,10 +1,13 @@
-//! The network between simulated machines: links that may be slow or cut, connections, listeners.
+//! The simulated TCP network: listeners, connections, and links that can be slow or partitioned.
 //!
-//! Pure. It keeps its own agenda: the world asks `next_at`, moves the clock, calls `advance`, and repeats the
-//! operations named by `take_woken`. A cut link holds what is sent over it (TCP repeats); a sender whose bytes were
-//! held too long gives up: its end breaks, the bytes are lost, the peer sees a reset once the link is healed.
-//! A killed machine's kernel closes its connections; a machine without power is silent, as if all its links were cut.
-//! Invariant: bytes of one connection arrive in the order they were sent, each once.
+//! The network has its own event queue. The `World` calls `next_at`, advances the clock, calls `advance`, and retries
+//! the operations that `take_woken` returns.
+//!
+//! A partitioned link holds back what is sent over it, which models TCP retransmission. If bytes are held for too long,
+//! the sender times out and the bytes are lost. The peer sees a reset once the link heals. Killing a machine's
+//! processes closes their connections, whereas a machine without power is silent, as if all its links were partitioned.
+//!
+//! The bytes of a connection arrive in order and are never duplicated.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -25,16 +28,16 @@ mod links;
 
 use connection::{Connection, Dial, Parcel, Side};
 
-/// Established connections that wait for `accept` at one listener; further ones knock again a second later.
+/// The accept backlog of a listener. When it is full, further connection attempts retry after one second.
 const BACKLOG: usize = 1024;
 const KNOCK_AGAIN: Duration = Duration::from_secs(1);
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
-/// A machine, by its number.
+/// The index of a simulated machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Site(pub(crate) usize);
 
-/// An operation of a shard that waits for the network.
+/// Identifies a shard's pending operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Waiter {
     pub(crate) shard: usize,
@@ -58,7 +61,7 @@ struct Listener {
     waiters: Vec<Waiter>,
 }
 
-/// What a link makes of one send: other bytes, or `None` for the same.
+/// Corrupts the bytes of one send. It returns the replacement bytes, or `None` to leave them unchanged.
 pub type Alter = Box<dyn FnMut(&Bytes) -> Option<Bytes>>;
 
 #[derive(Default)]
@@ -72,18 +75,18 @@ enum Event {
     Arrive(Port),
     Knock(u64),
     Answer(u64),
-    /// What the end sent is held since then, or it waits for a silent peer.
+    /// Times out an endpoint whose sends have been held back, or whose peer has been silent, since the given time.
     GiveUp(Port, Moment),
 }
 
-/// How long things take where a link says nothing else.
+/// The default latencies and timeouts of links.
 #[derive(Clone, Debug)]
 pub struct NetworkTimes {
-    /// One way between two machines.
+    /// The one-way latency between two machines.
     pub latency: Range<Duration>,
-    /// One way within a machine.
+    /// The one-way latency within a machine.
     pub loopback: Range<Duration>,
-    /// How long a sender repeats what a cut link holds, and how long a connection to a silent machine lives.
+    /// How long a sender retransmits over a partitioned link, and how long a connection to a silent machine survives.
     pub give_up: Range<Duration>,
 }
 
@@ -126,9 +129,10 @@ impl Network {
         }
     }
 
-    // Listening and dialling.
+    // Listening and connecting.
 
-    /// Several listeners may share a port, as with SO_REUSEPORT; each connection goes to one of them by chance.
+    /// Creates a listener. As with `SO_REUSEPORT`, listeners may share a port, and each connection goes to a random
+    /// one.
     pub(crate) fn listen(&mut self, site: Site, address: SocketAddr) -> (ListenerId, SocketAddr) {
         let port = if address.port() == 0 { self.ephemeral_port() } else { address.port() };
         let id = ListenerId(self.number());
@@ -137,7 +141,7 @@ impl Network {
     }
 
     pub(crate) fn accept(&mut self, listener: ListenerId, waiter: Waiter) -> Option<(Port, SocketAddr)> {
-        let listener = self.listeners.get_mut(&listener).expect("a listener lives as long as its handle");
+        let listener = self.listeners.get_mut(&listener).expect("listener is open while its handle exists");
         let Some(connection) = listener.backlog.pop_front() else {
             listener.waiters.push(waiter);
             return None;
@@ -146,7 +150,7 @@ impl Network {
         Some((Port { connection, side: Side::Acceptor }, peer))
     }
 
-    /// The waiter is woken when `dialed` has an answer.
+    /// Starts a connection attempt. `waiter` is woken when `dial_result` has a result.
     pub(crate) fn dial(&mut self, now: Moment, from: (Site, IpAddr), to: (Site, SocketAddr), waiter: Waiter) -> Port {
         let number = self.number();
         let address = SocketAddr::new(from.1, self.ephemeral_port());
@@ -158,7 +162,8 @@ impl Network {
         port
     }
 
-    /// `None`: no answer yet, the waiter of `dial` stays.
+    /// Returns the result of a connection attempt, or `None` if it is still pending. The waiter from `dial` then stays
+    /// registered.
     pub(crate) fn dialed(&self, port: Port) -> Option<io::Result<SocketAddr>> {
         let connection = &self.connections[&port.connection];
         match (connection.dial, connection.end(Side::Dialer).broken) {
@@ -169,15 +174,16 @@ impl Network {
     }
 
     pub(crate) fn close_listener(&mut self, now: Moment, id: ListenerId) {
-        let listener = self.listeners.remove(&id).expect("a listener is closed once");
+        let listener = self.listeners.remove(&id).expect("listener closed twice");
         for connection in listener.backlog {
             self.reset(now, Port { connection, side: Side::Acceptor });
         }
     }
 
-    // Streams.
+    // Stream operations.
 
-    /// Takes from the front of `parts` what fits; `None`: not all did, the waiter is woken when there is room.
+    /// Sends as much of `parts` as the window allows. Returns `None` if bytes remain, and wakes `waiter` when the
+    /// window opens.
     pub(crate) fn send(
         &mut self,
         now: Moment,
@@ -185,7 +191,7 @@ impl Network {
         parts: &mut VecDeque<Bytes>,
         waiter: Waiter,
     ) -> Option<io::Result<()>> {
-        let connection = self.connections.get_mut(&port.connection).expect("open");
+        let connection = self.connections.get_mut(&port.connection).expect("connection is open");
         let room = connection.room(port.side);
         let end = connection.end_mut(port.side);
         if let Some(error) = end.broken {
@@ -204,9 +210,10 @@ impl Network {
         parts.is_empty().then_some(Ok(()))
     }
 
-    /// `None`: nothing has arrived yet, the waiter is woken when something does. `Ok(0)`: the peer sends no more.
+    /// Receives available bytes. `Ok(0)` means EOF. Returns `None` if nothing has arrived, and wakes `waiter` when
+    /// something does.
     pub(crate) fn receive(&mut self, port: Port, into: &mut BytesMut, waiter: Waiter) -> Option<io::Result<usize>> {
-        let connection = self.connections.get_mut(&port.connection).expect("open");
+        let connection = self.connections.get_mut(&port.connection).expect("connection is open");
         let end = connection.end_mut(port.side);
         let received = end.receive(into);
         match received {
@@ -218,7 +225,7 @@ impl Network {
     }
 
     pub(crate) fn shutdown(&mut self, now: Moment, port: Port) -> io::Result<()> {
-        let end = self.connections.get_mut(&port.connection).expect("open").end_mut(port.side);
+        let end = self.connections.get_mut(&port.connection).expect("connection is open").end_mut(port.side);
         if let Some(error) = end.broken {
             return Err(os_error(error));
         }
@@ -228,20 +235,21 @@ impl Network {
         Ok(())
     }
 
-    /// As a kernel closes: unread bytes become a reset, otherwise the peer reads what was sent and then the end.
+    /// Closes an endpoint as the kernel does. Unread bytes cause a reset. Otherwise the peer reads the remaining data
+    /// and then EOF.
     pub(crate) fn close(&mut self, now: Moment, port: Port) {
         let Some(connection) = self.connections.get(&port.connection) else { return };
         if connection.end(port.side).has_unread() {
             self.reset(now, port);
         } else if self.forget(port) {
-            let end = self.connections.get_mut(&port.connection).expect("kept").end_mut(port.side);
+            let end = self.connections.get_mut(&port.connection).expect("connection still exists").end_mut(port.side);
             if !std::mem::replace(&mut end.shut, true) {
                 self.post(now, port, Parcel::End);
             }
         }
     }
 
-    // Time.
+    // Event processing.
 
     pub(crate) fn next_at(&self) -> Option<Moment> {
         self.agenda.next_at()
@@ -258,7 +266,8 @@ impl Network {
         }
     }
 
-    /// Operations that may go on; each must be tried again, and waits again if it cannot.
+    /// Moves the woken operations to `into`. The caller must retry each one, and it waits again if it still cannot
+    /// proceed.
     pub(crate) fn take_woken(&mut self, into: &mut Vec<Waiter>) {
         into.append(&mut self.woken);
     }
@@ -279,7 +288,7 @@ impl Network {
         let (from, to) = (connection.end(Side::Dialer).site, connection.end(Side::Acceptor).site);
         if self.is_open(from, to) && self.is_open(to, from) {
             let at = now + self.latency(from, to);
-            self.connections.get_mut(&number).expect("just seen").end_mut(Side::Dialer).held_since = None;
+            self.connections.get_mut(&number).expect("connection exists").end_mut(Side::Dialer).held_since = None;
             self.agenda.enter(at, Event::Knock(number));
         } else if connection.end(Side::Dialer).held_since.is_none() {
             self.hold(now, Port { connection: number, side: Side::Dialer });
@@ -306,7 +315,7 @@ impl Network {
             Err(libc::ECONNREFUSED)
         } else {
             let door = *self.random.pick(&doors);
-            let listener = self.listeners.get_mut(&door).expect("just found");
+            let listener = self.listeners.get_mut(&door).expect("listener exists");
             if listener.backlog.len() == BACKLOG {
                 return self.agenda.enter(now + KNOCK_AGAIN, Event::Knock(number));
             }
@@ -315,7 +324,7 @@ impl Network {
             Ok(())
         };
         let at = now + self.latency(site, from);
-        let connection = self.connections.get_mut(&number).expect("just seen");
+        let connection = self.connections.get_mut(&number).expect("connection exists");
         connection.dial = Dial::Answering(answer);
         connection.end_mut(Side::Dialer).inbound.last_arrival = at;
         self.agenda.enter(at, Event::Answer(number));
@@ -329,7 +338,7 @@ impl Network {
         }
     }
 
-    /// Now and then one send arrives in two pieces: nobody may take a packet for a frame.
+    /// Sends `bytes`, sometimes split into two packets, to catch code that assumes that a read returns a whole frame.
     fn send_in_pieces(&mut self, now: Moment, port: Port, bytes: Bytes) {
         let mut bytes = self.altered(port, bytes);
         if bytes.len() > 1 && self.random.chance(1, 4) {
@@ -339,14 +348,14 @@ impl Network {
         self.post(now, port, Parcel::Bytes(bytes));
     }
 
-    /// Sends a parcel from this end to its peer, or holds it if the link is cut.
+    /// Sends a packet to the peer, or holds it back if the link is down.
     fn post(&mut self, now: Moment, from: Port, parcel: Parcel) {
         let connection = &self.connections[&from.connection];
         let to = Port { side: from.side.other(), ..from };
         let (site, peer_site) = (connection.end(from.side).site, connection.end(to.side).site);
         let behind_held = connection.end(from.side).held_since.is_some();
         let at = (self.is_open(site, peer_site) && !behind_held).then(|| now + self.latency(site, peer_site));
-        let peer = self.connections.get_mut(&from.connection).expect("just seen").end_mut(to.side);
+        let peer = self.connections.get_mut(&from.connection).expect("connection exists").end_mut(to.side);
         let at = at.map(|at| at.max(peer.inbound.last_arrival));
         peer.inbound.enter(at, parcel);
         match at {
@@ -380,14 +389,15 @@ impl Network {
         }
     }
 
-    /// Closes this end and breaks the other as soon as the news arrives.
+    /// Closes this endpoint and sends a reset to its peer.
     fn reset(&mut self, now: Moment, port: Port) {
         if self.forget(port) {
             self.post(now, port, Parcel::Reset);
         }
     }
 
-    /// Marks the end closed; drops the connection if both are, or if it was never answered. Whether the peer remains.
+    /// Marks an endpoint as closed and returns whether the connection still exists. The connection is removed if both
+    /// ends are closed or it was never established.
     fn forget(&mut self, port: Port) -> bool {
         let Some(connection) = self.connections.get_mut(&port.connection) else { return false };
         let unanswered = port.side == Side::Dialer && matches!(connection.dial, Dial::Knocking)
@@ -406,7 +416,7 @@ impl Network {
     }
 }
 
-/// Copies at most `room` bytes off the front of `parts`.
+/// Removes up to `limit` bytes from the front of `parts` and returns a copy of them.
 fn take_prefix(parts: &mut VecDeque<Bytes>, room: usize) -> Bytes {
     let len = room.min(parts.iter().map(Bytes::len).sum());
     let mut copied = BytesMut::with_capacity(len);

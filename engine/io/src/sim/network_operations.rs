@@ -1,8 +1,7 @@
-//! Network operations of a shard: they wait for the network, are tried again when it names them, and end at once when
-//! they are cancelled.
+//! Executes simulated network operations.
 //!
-//! Invariant: an operation that waits is known to the network as a waiter; one that ended is not pending any more, and
-//! a waiter without a pending operation is ignored.
+//! An operation that cannot proceed registers as a waiter and is retried when the network wakes it. A wakeup for an
+//! operation that is no longer pending is ignored.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +12,7 @@ use crate::sim::network::{Port, Site, Waiter};
 use crate::sim::state::{MachineState, Pending, Resource, State};
 
 impl State {
-    /// What waits for the network ends at once; disk operations go on, as those of a device do.
+    /// Cancels a network operation immediately. Disk operations run to completion, as they do on a real device.
     pub(crate) fn cancel(&mut self, shard: usize, id: OpId) {
         let waiter = Waiter { shard, op: id };
         match self.take_pending(waiter) {
@@ -47,7 +46,7 @@ impl State {
         let from = self.shards[waiter.shard].site;
         let own_address = self.machines[from.0].address;
         let Some(to) = self.resolve(from, host) else {
-            let error = io::Error::new(io::ErrorKind::NotFound, format!("no machine is called {host}"));
+            let error = io::Error::new(io::ErrorKind::NotFound, format!("unknown host {host}"));
             return self.complete(waiter, "connect", Outcome::Connected(Err(error)));
         };
         let address = SocketAddr::new(self.machines[to.0].address, port);
@@ -63,7 +62,7 @@ impl State {
         self.machines.iter().position(is_meant).map(Site)
     }
 
-    /// Goes on with an operation on the network; it waits again if it is not done.
+    /// Attempts a network operation, and leaves it pending if it cannot complete yet.
     pub(crate) fn try_network(&mut self, waiter: Waiter, pending: Pending) {
         match pending {
             Pending::Dial { port } => match self.network.dialed(port) {
@@ -79,7 +78,7 @@ impl State {
             },
             Pending::Accept { listener } => {
                 let Resource::Listener(id) = self.resource(waiter.shard, &listener) else {
-                    panic!("only listeners accept");
+                    panic!("handle is not a listener");
                 };
                 match self.network.accept(id, waiter) {
                     None => self.put_pending(waiter, Pending::Accept { listener }),
@@ -106,7 +105,7 @@ impl State {
     }
 
     pub(crate) fn stream(&self, shard: usize, handle: &Handle) -> Port {
-        let Resource::Stream(port) = self.resource(shard, handle) else { panic!("only streams carry bytes") };
+        let Resource::Stream(port) = self.resource(shard, handle) else { panic!("handle is not a stream") };
         port
     }
 }

@@ -1,13 +1,14 @@
-//! The simulator's only source of chance: SplitMix64 seeds xoshiro256++.
+//! The simulator's only source of randomness: xoshiro256++, seeded with SplitMix64.
 //!
-//! Pure. The same seed gives the same numbers on every machine and in every build, so a failing run replays from
-//! its seed alone. `fork` gives an independent stream: what one part draws does not shift what another part draws.
-//! Source: Blackman and Vigna, "Scrambled linear pseudorandom number generators" (public domain algorithms).
+//! A seed produces the same sequence on every machine and in every build, so a failing run can be replayed from its
+//! seed. `fork` creates an independent stream, so that one component's draws do not affect another's.
+//!
+//! Both algorithms are in the public domain. See Blackman and Vigna, "Scrambled linear pseudorandom number generators".
 
 use std::ops::Range;
 use std::time::Duration;
 
-/// A seeded generator. `Clone` repeats the stream, `fork` starts another one.
+/// A seeded pseudorandom generator. A clone repeats the same sequence, whereas `fork` starts a new one.
 #[derive(Clone, Debug)]
 pub struct Random {
     state: [u64; 4],
@@ -20,7 +21,7 @@ impl Random {
         Random { state }
     }
 
-    /// An independent generator whose seed is the next number of this one.
+    /// Returns an independent generator seeded with this generator's next value.
     pub fn fork(&mut self) -> Random {
         Random::seeded(self.next_u64())
     }
@@ -38,32 +39,32 @@ impl Random {
         drawn
     }
 
-    /// A number below `bound` (multiply-shift; its bias is below 2^-32 for every bound in use).
+    /// Returns a number in `0..bound` using multiply-shift. The bias is below 2^-32 for every bound in use.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "nothing is below zero");
+        assert!(bound > 0, "bound must be greater than zero");
         let wide = u128::from(self.next_u64()) * u128::from(bound);
-        u64::try_from(wide >> 64).expect("the upper half of a 128-bit product fits 64 bits")
+        u64::try_from(wide >> 64).expect("upper half of a u128 fits in u64")
     }
 
-    /// An index of a list of `len` entries.
+    /// Returns an index in `0..len`.
     pub fn index(&mut self, len: usize) -> usize {
-        let len = u64::try_from(len).expect("usize fits 64 bits");
-        usize::try_from(self.below(len)).expect("below a usize")
+        let len = u64::try_from(len).expect("usize fits in u64");
+        usize::try_from(self.below(len)).expect("value is below a usize bound")
     }
 
-    /// A number in `range`; its start if the range is empty.
+    /// Returns a number in `range`, or its start if the range is empty.
     pub fn within(&mut self, range: Range<u64>) -> u64 {
         if range.is_empty() { range.start } else { range.start + self.below(range.end - range.start) }
     }
 
-    /// A duration in `range`, in whole nanoseconds; its start if the range is empty.
+    /// Returns a duration in `range` with nanosecond resolution, or its start if the range is empty.
     pub fn duration(&mut self, range: &Range<Duration>) -> Duration {
         let nanos =
-            |duration: Duration| u64::try_from(duration.as_nanos()).expect("simulated spans are below 584 years");
+            |duration: Duration| u64::try_from(duration.as_nanos()).expect("duration in nanoseconds fits in u64");
         Duration::from_nanos(self.within(nanos(range.start)..nanos(range.end)))
     }
 
-    /// True `of` times in `among` draws, on average.
+    /// Returns `true` with probability `numerator / denominator`.
     pub fn chance(&mut self, of: u64, among: u64) -> bool {
         self.below(among) < of
     }
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn same_seed_same_numbers_and_other_seed_other_numbers() {
+    fn sequence_is_determined_by_seed() {
         let mut one = Random::seeded(7);
         let mut same = Random::seeded(7);
         let mut other = Random::seeded(8);
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drawn_number_stays_in_its_range_and_reaches_both_ends() {
+    fn within_covers_exactly_its_range() {
         let mut random = Random::seeded(1);
         let drawn: Vec<u64> = (0..1000).map(|_| random.within(3..7)).collect();
         assert!(drawn.iter().all(|number| (3..7).contains(number)));
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fork_does_not_follow_its_parent() {
+    fn fork_differs_from_parent() {
         let mut parent = Random::seeded(1);
         let mut fork = parent.fork();
         assert_ne!(parent.next_u64(), fork.next_u64());

@@ -1,8 +1,10 @@
-//! Everything of a world except its shards: time, machines, operations in flight, what completed for whom.
+//! The shared state of a simulation: virtual time, machines, in-flight operations and completions.
 //!
-//! Path: from a shard's `Simulated` driver (`begin`), over the agenda or the network, to `completed`, which the driver
-//! hands to its shard in the next turn. The shards themselves are kept by the world, which never holds the state
-//! borrowed while a shard runs. Invariant: an operation of a dead shard has no effect and no completion.
+//! A shard's driver starts an operation with `begin`. The operation waits in the event queue or the network and then
+//! moves to `completed`, which the driver drains in its next turn. The `World` owns the shards and never borrows this
+//! state while a shard runs.
+//!
+//! An operation submitted by a dead shard has no effect and never completes.
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,17 +27,17 @@ use crate::sim::network::{ListenerId, Network, Port, Site, Waiter};
 use crate::sim::random::Random;
 use crate::sim::trace::Trace;
 
-/// How long things take in a world. Each operation draws from its range.
+/// The latency ranges of simulated operations. Each operation draws its latency from the matching range.
 #[derive(Clone, Debug)]
 pub struct Times {
     pub disk_read: Range<Duration>,
     pub disk_write: Range<Duration>,
     pub disk_sync: Range<Duration>,
-    /// Opening, renaming, listing and the like.
+    /// The latency of metadata operations such as open, rename and list.
     pub disk_names: Range<Duration>,
-    /// A closure given to `blocking`.
+    /// The latency of a closure passed to `blocking`.
     pub blocking: Range<Duration>,
-    /// One step of a shard. Other shards run meanwhile.
+    /// The duration of one step of a shard, during which other shards can run.
     pub step: Range<Duration>,
 }
 
@@ -59,11 +61,11 @@ pub(crate) struct MachineState {
     pub(crate) disk: Disk,
     pub(crate) clock: WallClock,
     pub(crate) up: Arc<AtomicBool>,
-    /// Its processes are stopped where they stand, as by SIGSTOP.
+    /// Whether the machine's processes are suspended, as if by `SIGSTOP`.
     pub(crate) paused: bool,
 }
 
-/// What a handle's number stands for in its shard.
+/// The object that a handle number refers to within its shard.
 #[derive(Clone, Copy)]
 pub(crate) enum Resource {
     File { node: Node, writable: bool },
@@ -73,7 +75,7 @@ pub(crate) enum Resource {
 }
 
 pub(crate) enum Pending {
-    /// Waits for its time on the agenda, then takes effect.
+    /// A disk operation, which takes effect when its scheduled event fires.
     Disk {
         op: Op,
         written: Option<Written>,
@@ -96,19 +98,20 @@ pub(crate) enum Pending {
     },
 }
 
-/// The bytes a device takes: as they were when the write was pushed, for some writes; else as they are at its end.
+/// The bytes of a write as they were at submission. A write without a snapshot uses the bytes as they are at
+/// completion.
 pub(crate) struct Written(pub(crate) Vec<u8>);
 
 pub(crate) struct ShardState {
     pub(crate) site: Site,
     pub(crate) alive: bool,
-    /// Index: the handle's number.
+    /// Open resources, indexed by handle number.
     pub(crate) resources: Vec<Option<Resource>>,
     free_numbers: Vec<usize>,
-    /// Index: the operation's slot.
+    /// Pending operations, indexed by slot.
     pub(crate) pending: Vec<Option<(OpId, Pending)>>,
     pub(crate) completed: Vec<Completion>,
-    /// Closures whose time has come; the driver runs them outside of any borrow.
+    /// Blocking closures that are due. The driver runs them while the state is not borrowed.
     pub(crate) closures: Vec<(OpId, Box<dyn FnOnce() + Send>)>,
 }
 
@@ -143,7 +146,7 @@ impl State {
         if let Some(found) = self.machines.iter().position(|machine| machine.name == name) {
             return Site(found);
         }
-        let number = u8::try_from(self.machines.len() + 1).expect("a world has at most 255 machines");
+        let number = u8::try_from(self.machines.len() + 1).expect("a simulation supports at most 255 machines");
         self.machines.push(MachineState {
             name: name.to_owned(),
             address: IpAddr::V4(Ipv4Addr::new(10, 0, 0, number)),
@@ -173,13 +176,13 @@ impl State {
         !shard.completed.is_empty() || !shard.closures.is_empty()
     }
 
-    // Time.
+    // Event processing.
 
     pub(crate) fn next_at(&self) -> Option<Moment> {
         [self.agenda.next_at(), self.network.next_at()].into_iter().flatten().min()
     }
 
-    /// Lets everything happen whose time has come.
+    /// Processes all events that are due.
     pub(crate) fn advance(&mut self) {
         while self.next_at().is_some_and(|next| next <= self.now) {
             while let Some(waiter) = self.agenda.take_due(self.now) {
@@ -190,7 +193,7 @@ impl State {
         }
     }
 
-    /// Tries the operations again that the network named, until it names no more.
+    /// Retries the operations that the network has woken until none are left.
     pub(crate) fn serve_woken(&mut self) {
         loop {
             let mut woken = std::mem::take(&mut self.woken);
@@ -255,11 +258,11 @@ impl State {
         if list.len() <= slot {
             list.resize_with(slot + 1, || None);
         }
-        assert!(list[slot].is_none(), "no two operations in flight share a slot");
+        assert!(list[slot].is_none(), "slot is already used by an in-flight operation");
         list[slot] = Some((waiter.op, pending));
     }
 
-    /// `None`: it completed or was cancelled meanwhile, or its shard died.
+    /// Removes a pending operation. Returns `None` if it has completed or was cancelled, or if its shard has died.
     pub(crate) fn take_pending(&mut self, waiter: Waiter) -> Option<Pending> {
         let entry = self.shards[waiter.shard].pending.get_mut(waiter.op.slot())?;
         match entry {
@@ -277,12 +280,12 @@ impl State {
             shard.resources.len() - 1
         });
         shard.resources[number] = Some(resource);
-        u64::try_from(number).expect("usize fits 64 bits")
+        u64::try_from(number).expect("usize fits in u64")
     }
 
     pub(crate) fn resource(&self, shard: usize, handle: &Handle) -> Resource {
-        let number = usize::try_from(handle.number()).expect("made from a usize");
-        self.shards[shard].resources[number].expect("a handle is open as long as it is held")
+        let number = usize::try_from(handle.number()).expect("handle number fits in usize");
+        self.shards[shard].resources[number].expect("handle used after close")
     }
 
     pub(crate) fn disk(&mut self, shard: usize) -> &mut Disk {
@@ -291,8 +294,8 @@ impl State {
     }
 
     fn close(&mut self, shard: usize, number: u64) {
-        let number = usize::try_from(number).expect("made from a usize");
-        let resource = self.shards[shard].resources[number].take().expect("a handle is closed once");
+        let number = usize::try_from(number).expect("handle number fits in usize");
+        let resource = self.shards[shard].resources[number].take().expect("handle closed twice");
         self.shards[shard].free_numbers.push(number);
         match resource {
             Resource::File { node, .. } => self.disk(shard).close(node),
@@ -305,10 +308,11 @@ impl State {
         }
     }
 
-    // The end of a shard.
+    // Shutdown and crashes.
 
-    /// An orderly end: disk operations in flight take effect, files and connections are closed. What is given back
-    /// is to be dropped after the state is free again.
+    /// Stops a shard cleanly: applies its in-flight disk operations and closes its files and connections.
+    ///
+    /// The caller must release its borrow of the state before dropping the returned operations.
     #[must_use]
     pub(crate) fn end_shard(&mut self, shard: usize) -> Vec<Option<(OpId, Pending)>> {
         if !self.shards[shard].alive {
@@ -332,7 +336,7 @@ impl State {
         }
         for number in 0..self.shards[shard].resources.len() {
             if self.shards[shard].resources[number].is_some() {
-                self.close(shard, u64::try_from(number).expect("usize fits 64 bits"));
+                self.close(shard, u64::try_from(number).expect("usize fits in u64"));
             }
         }
         let ended = &mut self.shards[shard];
@@ -343,7 +347,8 @@ impl State {
         kept
     }
 
-    /// All shards of the machine are dead from now on. What is given back is to be dropped after the state is free.
+    /// Kills all shards of a machine. The caller must release its borrow of the state before dropping the returned
+    /// operations.
     #[must_use]
     pub(crate) fn crash(&mut self, site: Site, power_lost: bool) -> Vec<Option<(OpId, Pending)>> {
         let mut abandoned = Vec::new();
@@ -383,7 +388,7 @@ impl State {
         self.serve_woken();
     }
 
-    /// Whether the shard's machine stands still.
+    /// Returns whether the shard's machine is paused.
     pub(crate) fn is_paused(&self, shard: usize) -> bool {
         self.machines[self.shards[shard].site.0].paused
     }
@@ -394,7 +399,7 @@ impl State {
     }
 }
 
-/// The part of an outcome that goes into the trace.
+/// Reduces an outcome to the value that is hashed into the trace.
 fn outcome_word(outcome: &Outcome) -> u64 {
     fn of<T>(result: &io::Result<T>, word: impl Fn(&T) -> u64) -> u64 {
         match result {
@@ -402,7 +407,7 @@ fn outcome_word(outcome: &Outcome) -> u64 {
             Err(error) => u64::MAX - u64::from(error.raw_os_error().unwrap_or(0).unsigned_abs()),
         }
     }
-    let wide = |len: usize| u64::try_from(len).expect("usize fits 64 bits");
+    let wide = |len: usize| u64::try_from(len).expect("usize fits in u64");
     match outcome {
         Outcome::Done(done) => of(done, |()| 0),
         Outcome::Opened(number) | Outcome::Size(number) => of(number, |number| *number),

@@ -1,6 +1,6 @@
-//! A hash over a run: every completed operation and its virtual time. Same seed, same program: same hash.
+//! A running hash of every completed operation and its virtual time, used to check that runs are deterministic.
 //!
-//! Pure. Not cryptographic; each word is mixed in by multiplication and rotation.
+//! The hash is not cryptographic. It mixes in each word by multiplication and rotation.
 
 use crate::moment::Moment;
 
@@ -18,7 +18,7 @@ impl Trace {
     pub(crate) fn operation(&mut self, at: Moment, shard: usize, kind: &'static str, result: u64) {
         self.operations += 1;
         self.mix(at.as_nanos());
-        self.mix(u64::try_from(shard).expect("usize fits 64 bits"));
+        self.mix(u64::try_from(shard).expect("usize fits in u64"));
         self.mix(u64::from_le_bytes(std::array::from_fn(|index| kind.as_bytes().get(index).copied().unwrap_or(0))));
         self.mix(result);
     }

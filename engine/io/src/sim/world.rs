@@ -1,9 +1,10 @@
-//! A world: machines and their shards in one thread, stepped by seed, in virtual time.
+//! The simulation's scheduler, which steps the shards of all machines on one thread in virtual time.
 //!
-//! One turn: shards that were started begin; what is due happens; of the shards that can run, one chosen by the seed
-//! takes a step; if none can, the clock goes on to the next event. A shard that took a step is busy for a seeded while,
-//! so shards interleave as threads do, and no loop without a wait can stop the clock.
-//! Invariant: a shard is stepped and dropped while neither the state nor the list of shards is borrowed.
+//! Each tick starts newly spawned shards, processes due events and steps one randomly chosen runnable shard. If no
+//! shard is runnable, the clock advances to the next event. After a step, a shard is busy for a random duration, so
+//! shards interleave like threads and a busy loop cannot stop the clock.
+//!
+//! A shard is stepped or dropped only while neither the state nor the shard list is borrowed.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -23,38 +24,40 @@ use crate::sim::network::Site;
 use crate::sim::random::Random;
 use crate::sim::state::State;
 
-/// How a machine's processes end.
+/// The way in which a machine crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// `kill -9` of everything on it: completed writes and names survive, writes in flight are partly there.
+    /// Kills all processes, like `kill -9`. Completed writes and namespace changes survive, and in-flight writes may be
+    /// partially applied.
     Kill,
-    /// Also what was not synced may be lost, block by block, and peers hear nothing.
+    /// Cuts the power. In addition to the effects of `Kill`, any unsynced block may be lost, and peers are not
+    /// notified.
     PowerLoss,
 }
 
-/// The condition of `run_until` did not come true.
+/// The error returned when the condition of `run_until` is not met in time.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("seed {seed}: the condition does not hold at {at:?} ({cause})")]
+#[error("seed {seed}: condition not met at {at:?} ({cause})")]
 pub struct Stalled {
     pub seed: u64,
     pub at: Duration,
-    /// Out of time, or nothing will ever happen again.
+    /// Whether the time limit passed or the simulation ran out of events.
     pub cause: &'static str,
 }
 
-/// The simulated world of one seed. Dropped, it drops all tasks; no operation outlives it.
+/// A simulation for one seed. Dropping it drops all tasks and operations.
 pub struct World {
     core: Rc<Core>,
 }
 
-/// One machine; a clone is the same machine.
+/// A handle to a simulated machine. Clones refer to the same machine.
 #[derive(Clone)]
 pub struct Machine {
     core: Rc<Core>,
     site: Site,
 }
 
-/// The result of a future that runs on a machine's own client shard.
+/// A handle to the result of a future started with [`World::spawn_client`].
 pub struct Client<T> {
     result: Rc<RefCell<Option<T>>>,
     done: Rc<Cell<bool>>,
@@ -64,7 +67,7 @@ struct Core {
     seed: u64,
     state: Rc<RefCell<State>>,
     shards: RefCell<Vec<Place>>,
-    /// Draws which shard runs, and what tests ask for.
+    /// Chooses which shard runs next. Tests draw from the separate `test_random`.
     random: RefCell<Random>,
     asked: RefCell<Random>,
     starts: Arc<Mutex<Vec<Start>>>,
@@ -78,25 +81,25 @@ struct Start {
     main: ShardMain,
 }
 
-/// Where a shard is kept between its steps; empty during a step and after its end.
+/// Holds a shard between steps. `shard` is `None` during a step and after the shard has stopped.
 struct Place {
     shard: Option<Shard>,
     busy_until: Moment,
-    /// What the last step said; a timer does not change between steps.
+    /// The status from the last step. It stays valid, because timers do not change between steps.
     progress: Progress,
     number: usize,
 }
 
 enum Choice {
     Step(usize),
-    /// Until then, if there is anything to come.
+    /// No shard is runnable before the given time. `None` means that no event is scheduled.
     Wait(Option<Moment>),
 }
 
 enum Turn {
     Stepped,
     Moved,
-    /// Nothing can happen before the limit; whether anything can after it.
+    /// Nothing happens before the time limit. `idle` means that nothing is scheduled after it either.
     AtLimit {
         idle: bool,
     },
@@ -120,7 +123,8 @@ impl World {
         }
     }
 
-    /// The machine of that name; the first call makes it, with an empty disk and the next address (10.0.0.1, ...).
+    /// Returns the named machine. The first call creates it with an empty disk and the next address (10.0.0.1, 10.0.0.2
+    /// and so on).
     pub fn machine(&self, name: &str) -> Machine {
         let site = self.core.state.borrow_mut().machine_named(name);
         Machine { core: Rc::clone(&self.core), site }
@@ -134,22 +138,23 @@ impl World {
         self.core.state.borrow().now
     }
 
-    /// Over all operations completed so far: same seed and program, same hash.
+    /// Returns a hash of all operations completed so far. The same seed and test produce the same hash.
     pub fn trace_hash(&self) -> u64 {
         self.core.state.borrow().trace.hash()
     }
 
-    /// How many operations have completed so far.
+    /// Returns the number of operations completed so far.
     pub fn operations(&self) -> u64 {
         self.core.state.borrow().trace.operations()
     }
 
-    /// A new generator from the seed, for faults and load; drawing from it does not change what the world draws.
+    /// Returns a new seeded generator for a test's faults and workload. Using it does not affect the simulator's own
+    /// random choices.
     pub fn random(&self) -> Random {
         self.core.asked.borrow_mut().fork()
     }
 
-    /// Runs the future on a shard of its own on that machine.
+    /// Runs `future` on a new shard on `machine`.
     pub fn spawn_client<T: 'static>(&self, machine: &Machine, future: impl Future<Output = T> + 'static) -> Client<T> {
         let client = Client { result: Rc::new(RefCell::new(None)), done: Rc::new(Cell::new(false)) };
         let (result, done) = (Rc::clone(&client.result), Rc::clone(&client.done));
@@ -163,7 +168,10 @@ impl World {
         client
     }
 
-    /// Runs the world until the future has run on a client shard of the machine.
+    /// Runs `future` on a new shard on `machine` and drives the simulation until it completes.
+    ///
+    /// # Errors
+    /// [`Stalled`] if the future does not complete within `limit` of virtual time.
     pub fn block_on<T: 'static>(
         &self,
         machine: &Machine,
@@ -172,16 +180,19 @@ impl World {
     ) -> Result<T, Stalled> {
         let client = self.spawn_client(machine, future);
         self.run_until(limit, |_| client.is_done())?;
-        Ok(client.take().expect("a client that is done has its result"))
+        Ok(client.take().expect("finished client has a result"))
     }
 
-    /// Lets this much virtual time pass.
+    /// Runs the simulation for `duration` of virtual time.
     pub fn run_for(&self, duration: Duration) {
         let limit = self.now() + duration;
         while !matches!(self.core.turn(limit), Turn::AtLimit { .. }) {}
     }
 
-    /// Runs until the condition holds; it is asked after every step. At most `limit` from now.
+    /// Runs the simulation until `condition` holds, checking it after every step.
+    ///
+    /// # Errors
+    /// [`Stalled`] if the condition does not hold within `limit` of virtual time.
     pub fn run_until(&self, limit: Duration, condition: impl Fn(&World) -> bool) -> Result<(), Stalled> {
         let limit = self.now() + limit;
         let mut asked = false;
@@ -193,7 +204,7 @@ impl World {
                 Turn::Stepped => false,
                 Turn::Moved => true,
                 Turn::AtLimit { idle } => {
-                    let cause = if idle { "nothing will ever happen again" } else { "out of time" };
+                    let cause = if idle { "no events are pending" } else { "timed out" };
                     return Err(Stalled { seed: self.core.seed, at: self.now().as_duration(), cause });
                 }
             };
@@ -219,13 +230,15 @@ impl Machine {
         self.core.state.borrow().machines[self.site.0].address
     }
 
-    /// Starts shards on this machine, from the test or from inside a shard. Refuses while the machine is down.
+    /// Returns a spawner for this machine, usable from the test or from a shard. Spawning fails while the machine is
+    /// down.
     pub fn spawner(&self) -> Arc<dyn Spawner> {
         let up = Arc::clone(&self.core.state.borrow().machines[self.site.0].up);
         Arc::new(MachineSpawner { site: self.site, up, starts: Arc::clone(&self.core.starts) })
     }
 
-    /// Ends all its shards at once; what their destructors try to do has no effect. Then it is down until `up`.
+    /// Kills all shards of the machine immediately. I/O started by their destructors has no effect. The machine stays
+    /// down until `power_on`.
     pub fn crash(&self, crash: Crash) {
         let never_started = self.core.take_starts_of(self.site);
         drop(never_started);
@@ -238,18 +251,18 @@ impl Machine {
         }
     }
 
-    /// Stops all its shards where they stand, as SIGSTOP does: what is under way in disk and network goes on, timers become
-    /// overdue, and peers hear nothing. Until `resume`, or a crash.
+    /// Suspends all shards of the machine until `resume` or a crash, like `SIGSTOP`. In-flight disk and network
+    /// operations continue, timers become overdue, and peers are not notified.
     pub fn pause(&self) {
         self.core.state.borrow_mut().machines[self.site.0].paused = true;
     }
 
-    /// Its shards go on, and see only now what time it is.
+    /// Resumes the machine's shards, which then observe the time that has passed.
     pub fn resume(&self) {
         self.core.state.borrow_mut().machines[self.site.0].paused = false;
     }
 
-    /// The machine is there again, with its disk and nothing running: shards may be started.
+    /// Brings the machine back up with its disk intact and no shards running.
     pub fn up(&self) {
         self.core.state.borrow_mut().power_on(self.site);
     }
@@ -258,7 +271,7 @@ impl Machine {
         self.core.state.borrow().machines[self.site.0].up.load(Ordering::Relaxed)
     }
 
-    /// Shards that were started and have not ended.
+    /// Returns the number of shards that were spawned and have not stopped.
     pub fn running_shards(&self) -> usize {
         let starting = self.core.locked_starts().iter().filter(|start| start.site == self.site).count();
         let local = self.core.local_starts.borrow().iter().filter(|(site, ..)| *site == self.site).count();
@@ -283,7 +296,7 @@ impl<T> Client<T> {
         self.done.get()
     }
 
-    /// The result, once.
+    /// Takes the result. Returns `None` if the future has not completed or the result was already taken.
     pub fn take(&self) -> Option<T> {
         self.result.borrow_mut().take()
     }
@@ -296,7 +309,7 @@ struct MachineSpawner {
 }
 
 impl Spawner for MachineSpawner {
-    /// The shard begins in the world's next turn; `join` of its handle does not wait.
+    /// The shard starts in the next tick of the simulation. Joining its handle returns immediately.
     fn start(&self, spec: ShardSpec, main: ShardMain) -> io::Result<ShardHandle> {
         if !self.up.load(Ordering::Relaxed) {
             return Err(io::Error::new(io::ErrorKind::NotConnected, "the machine is down"));
@@ -321,7 +334,7 @@ impl Core {
         let mut state = self.state.borrow_mut();
         match next {
             Some(next) if next <= limit => {
-                assert!(next > state.now, "what is due has happened");
+                assert!(next > state.now, "all due events must have been processed");
                 state.now = next;
                 Turn::Moved
             }
@@ -333,7 +346,7 @@ impl Core {
     }
 
     fn begin_shards(&self) {
-        // Making a main future may start further shards.
+        // Creating a main future may spawn more shards, so repeat until none are pending.
         loop {
             let mut starts: Vec<(Site, String, LocalMain)> = std::mem::take(&mut *self.locked_starts())
                 .into_iter()
@@ -364,11 +377,11 @@ impl Core {
         let shard = self.or_tell_seed(|| Shard::new(name, Box::new(driver), main));
         let place = Place { shard: Some(shard), busy_until: self.state.borrow().now, progress: Progress::Busy, number };
         let mut shards = self.shards.borrow_mut();
-        assert_eq!(shards.len(), number, "state and world number shards alike");
+        assert_eq!(shards.len(), number, "shard indexes of the state and the World must match");
         shards.push(place);
     }
 
-    /// One of the shards that can run now, by the seed; or when something will happen.
+    /// Picks a random runnable shard, or returns the time of the next event if there is none.
     fn choose(&self) -> Choice {
         let mut runnable = self.runnable.borrow_mut();
         runnable.clear();
@@ -388,7 +401,7 @@ impl Core {
     }
 
     fn step(&self, number: usize) {
-        let mut shard = self.shards.borrow_mut()[number].shard.take().expect("chosen among the shards that are there");
+        let mut shard = self.shards.borrow_mut()[number].shard.take().expect("chosen shard is present");
         let progress = self.or_tell_seed(|| shard.step());
         let alive = self.state.borrow().shards[number].alive;
         if !alive || progress == Progress::Ended {
@@ -424,10 +437,10 @@ impl Core {
         })
     }
 
-    #[expect(clippy::print_stderr, reason = "a failing run must show its seed, whatever listens to the log")]
+    #[expect(clippy::print_stderr, reason = "a failing run must print its seed even without a tracing subscriber")]
     fn tell_seed(&self) {
         let at = self.state.try_borrow().map(|state| state.now.as_duration()).unwrap_or_default();
-        eprintln!("the simulated run of seed {} failed at {at:?} of virtual time", self.seed);
+        eprintln!("simulation with seed {} failed at virtual time {at:?}", self.seed);
     }
 
     fn locked_starts(&self) -> std::sync::MutexGuard<'_, Vec<Start>> {
@@ -436,7 +449,7 @@ impl Core {
 }
 
 impl Place {
-    /// When the shard can run; `None`: only after something else happened.
+    /// Returns when the shard can next run, or `None` if it is waiting for an external event.
     fn runs_at(&self, state: &State) -> Option<Moment> {
         let shard = self.shard.as_ref().filter(|_| !state.is_paused(self.number))?;
         let woken = self.progress == Progress::Busy || shard.is_ready() || state.has_completions(self.number);

@@ -1,9 +1,10 @@
-//! Helper threads for calls that block, shared by all shards of the process.
+//! The process-wide thread pools for blocking calls.
 //!
-//! Path: a driver gives a call with its operation's id; a thread runs it, puts the result into the driver's inbox and raises
-//! its event.
-//! Invariant: threads start when they are needed, up to `limits::BLOCKING_THREADS`, and stay.
-//! Invariant: no other call waits for a name server: questions for addresses have threads of their own.
+//! A driver queues a call with its operation ID. A pool thread runs the call, puts the result in the driver's inbox and
+//! signals the driver's eventfd.
+//!
+//! Threads start on demand, up to `limits::BLOCKING_THREADS` per pool, and never exit. DNS lookups have their own pool,
+//! so a slow name server cannot delay other calls.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -17,7 +18,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use crate::driver::{FsAnswer, OpId};
 use crate::limits::BLOCKING_THREADS;
 
-/// What a call gives back. Descriptors are owned, so that one nobody takes is closed.
+/// The result of a blocking call. Descriptors are owned, so an unclaimed result closes them.
 pub(super) enum Helped {
     Done(io::Result<()>),
     Opened(io::Result<OpenedFile>),
@@ -37,22 +38,22 @@ pub(super) struct Finished {
     wanted: Wanted,
 }
 
-/// Whether the end of the shard waits for a call.
+/// Whether shard shutdown waits for a call.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wanted {
-    /// It changes the file system: it has ended before the shard has.
+    /// Shutdown waits for the call, because it may modify the file system.
     ToTheEnd,
-    /// It changes nothing there, and may last for ever.
+    /// Shutdown does not wait. The call does not modify the file system and may block indefinitely.
     WhileTheShardLives,
 }
 
-/// Where results for one driver arrive.
+/// The queue through which one driver receives the results of its blocking calls.
 pub(super) struct Inbox {
     finished: Mutex<Vec<Finished>>,
     event: Arc<OwnedFd>,
-    /// Calls given and not yet taken back.
+    /// The number of submitted calls whose results have not been collected.
     in_flight: AtomicUsize,
-    /// Of these, the ones `Wanted::ToTheEnd`.
+    /// The number of in-flight calls with `OnShutdown::Wait`.
     wanted_in_flight: AtomicUsize,
 }
 
@@ -79,7 +80,7 @@ static HELPERS: Helpers = Helpers::new("blocking");
 static RESOLVERS: Helpers = Helpers::new("resolving");
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No call runs under a lock.
+    // No blocking call runs under a lock, so poisoning is ignored.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -99,8 +100,8 @@ impl Inbox {
         }
         let finished = std::mem::take(&mut *locked(&self.finished));
         self.in_flight.fetch_sub(finished.len(), Ordering::AcqRel);
-        let wanted = finished.iter().filter(|finished| finished.wanted == Wanted::ToTheEnd).count();
-        self.wanted_in_flight.fetch_sub(wanted, Ordering::AcqRel);
+        let awaited = finished.iter().filter(|finished| finished.wanted == Wanted::ToTheEnd).count();
+        self.wanted_in_flight.fetch_sub(awaited, Ordering::AcqRel);
         finished
     }
 
@@ -114,19 +115,19 @@ impl Inbox {
     }
 }
 
-/// Wakes the driver that reads this event.
+/// Signals an eventfd to wake the driver that reads it.
 pub(super) fn raise(event: &Arc<OwnedFd>) {
     super::ring::with_file(std::os::fd::AsFd::as_fd(&**event), |mut file: &File| {
-        file.write_all(&1_u64.to_ne_bytes()).expect("an event takes 2^64 - 2 raises without being read");
+        file.write_all(&1_u64.to_ne_bytes()).expect("eventfd counter cannot overflow in practice");
     });
 }
 
-/// Queues a call. When no thread can be started and there is none, it runs at once on the calling one.
+/// Queues a blocking call. If the pool has no threads and cannot start one, the call runs on the calling thread.
 pub(super) fn give(inbox: &Arc<Inbox>, id: OpId, wanted: Wanted, run: impl FnOnce() -> Helped + Send + 'static) {
     HELPERS.give(Call::new(inbox, id, wanted, run));
 }
 
-/// Asks the system for the addresses of a name, as `give` does.
+/// Queues a DNS lookup on the resolver pool.
 pub(super) fn resolve(inbox: &Arc<Inbox>, id: OpId, host: String, port: u16) {
     let ask = move || Helped::Resolved((host.as_str(), port).to_socket_addrs().map(Iterator::collect));
     RESOLVERS.give(Call::new(inbox, id, Wanted::WhileTheShardLives, ask));
@@ -144,7 +145,7 @@ impl Helpers {
             match std::thread::Builder::new().name(name).spawn(move || self.work()) {
                 Ok(_) => calls.threads += 1,
                 Err(error) => {
-                    tracing::warn!(%error, threads = calls.threads, "no further helper thread can be started");
+                    tracing::warn!(%error, threads = calls.threads, "failed to start a blocking pool thread");
                 }
             }
         }
@@ -186,8 +187,8 @@ impl Call {
     }
 
     fn run(self) {
-        // `blocking` catches the panics of its calls, and ours have none; should one come, its operation has no outcome of the
-        // right kind, so it ends the process like a panic of a task.
+        // `blocking` catches panics in user closures, and the driver's own calls do not panic. A panic here would leave
+        // the operation without an outcome, so it aborts the process like a panic in a task.
         let result = catch_unwind(AssertUnwindSafe(self.run)).unwrap_or_else(|_| std::process::abort());
         self.inbox.put(Finished { id: self.id, result, wanted: self.wanted });
     }

@@ -1,10 +1,10 @@
-//! The production driver: one io_uring per shard, a few helper threads per process.
+//! The production driver: one io_uring per shard, plus process-wide pools for blocking calls.
 //!
-//! Reading order: `ring` (what the kernel gets, all unsafe code), this file (operations to jobs, results to outcomes),
-//! `helpers` (threads for calls that block), `names` (the calls on names themselves).
+//! This module translates operations into jobs and kernel results into outcomes. `ring` talks to the kernel and
+//! contains the unsafe code, `blocking_pool` runs blocking calls, and `fs_calls` implements the path-based file system
+//! calls.
 //!
-//! Path: from `executor` to the kernel and back.
-//! Invariant: an operation is in exactly one place until its completion: `ready`, the ring, or with the helpers.
+//! Until its completion is returned, an operation is in exactly one place: `ready`, the ring or a blocking pool.
 
 mod helpers;
 mod names;
@@ -15,7 +15,7 @@ use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::sync::{Arc, OnceLock};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant as StdInstant, SystemTime, UNIX_EPOCH};
 
 use crate::driver::{Completion, Driver, Handle, Op, OpId, Outcome, RemoteWake, Wait, cancelled};
 use crate::memory::{Arena, BLOCK};
@@ -25,22 +25,22 @@ use helpers::{Finished, Helped, Inbox, Wanted};
 use ring::{Event, Job, RawAddress, Rest, Ring, RingWait, Source};
 pub(crate) use ring::{pin_to_cpu, schedule_as_bulk};
 
-/// The clock of all shards of the process.
-static START: OnceLock<Instant> = OnceLock::new();
+/// The origin of the monotonic clock that all shards of the process share.
+static START: OnceLock<StdInstant> = OnceLock::new();
 
 pub(crate) struct Uring {
     ring: Ring,
-    /// By descriptor, which is also the number of the handle.
+    /// Open descriptors, indexed by descriptor number, which is also the handle number.
     open: Vec<Option<Open>>,
     ready: Vec<Completion>,
-    /// Connects under way, from the first question for the name on.
+    /// In-flight connects, including those that are still resolving their host name.
     connecting: BTreeMap<OpId, Connecting>,
-    /// Operations given up by their future, not completed yet.
+    /// Operations that were cancelled but have not completed yet.
     given_up: BTreeSet<OpId>,
-    /// The shard has ended: all are given up.
+    /// Set during shutdown, when every operation counts as cancelled.
     stopping: bool,
     inbox: Arc<Inbox>,
-    /// Shards this one has woken; a message that fails names its place here.
+    /// The shards that this shard has woken. A failed wakeup message identifies its target by index into this list.
     known: Vec<Arc<dyn RemoteWake>>,
     events: Vec<Event>,
     random: RandomBytes,
@@ -49,7 +49,7 @@ pub(crate) struct Uring {
 
 struct Open {
     fd: OwnedFd,
-    /// The device checks what it reads, so that a block may not change meanwhile.
+    /// Whether the device checksums in-flight data, so that a block must not change during a write.
     stable_writes: bool,
 }
 
@@ -59,9 +59,10 @@ struct Connecting {
 }
 
 impl Uring {
-    /// On the thread that uses it. Errors: io_uring refused (see `preflight`), no descriptors left.
+    /// Creates a driver on the thread that will use it. Fails if io_uring is unavailable (see `preflight`) or the
+    /// process is out of descriptors.
     pub(crate) fn new() -> io::Result<Uring> {
-        START.get_or_init(Instant::now);
+        START.get_or_init(StdInstant::now);
         let ring = Ring::new()?;
         let inbox = Inbox::new(ring.event());
         Ok(Uring {
@@ -84,14 +85,14 @@ impl Uring {
         if number >= self.open.len() {
             self.open.resize_with(number + 1, || None);
         }
-        assert!(self.open[number].is_none(), "an open descriptor is given once");
+        assert!(self.open[number].is_none(), "descriptor is already registered");
         self.open[number] = Some(Open { fd, stable_writes });
-        u64::try_from(number).expect("a descriptor fits 64 bits")
+        u64::try_from(number).expect("descriptor fits in u64")
     }
 
     fn opened(&self, handle: &Handle) -> &Open {
-        let number = usize::try_from(handle.number()).expect("a descriptor fits a usize");
-        self.open[number].as_ref().expect("a handle is closed after its last use")
+        let number = usize::try_from(handle.number()).expect("descriptor fits in usize");
+        self.open[number].as_ref().expect("handle used after close")
     }
 
     fn fd(&self, handle: &Handle) -> RawFd {
@@ -133,7 +134,7 @@ impl Uring {
                 Ok(fd) => self.help(id, move || Helped::Done(std::fs::File::from(fd).set_len(len))),
                 Err(error) => self.finish(id, Outcome::Done(Err(error))),
             },
-            _ => unreachable!("only operations on open files come here"),
+            _ => unreachable!("not a file operation"),
         }
     }
 
@@ -165,24 +166,24 @@ impl Uring {
                 let result = ring::shutdown_writes(self.fd(&stream));
                 self.finish(id, Outcome::Done(result));
             }
-            _ => unreachable!("only operations on streams come here"),
+            _ => unreachable!("not a stream operation"),
         }
     }
 
     fn close(&mut self, id: OpId, number: u64) {
-        let number = usize::try_from(number).expect("a descriptor fits a usize");
-        let open = self.open[number].take().expect("a handle is closed once");
+        let number = usize::try_from(number).expect("descriptor fits in usize");
+        let open = self.open[number].take().expect("handle closed twice");
         self.ring.start(id, Job::Close { fd: open.fd.into_raw_fd() });
     }
 
-    /// Tries the next address, until one answers or none is left.
+    /// Starts a connect to the next resolved address, or fails the operation if none is left.
     fn connect_next(&mut self, id: OpId) {
         loop {
             let is_given_up = self.is_given_up(id);
-            let connecting = self.connecting.get_mut(&id).expect("a connect is listed until its outcome");
+            let connecting = self.connecting.get_mut(&id).expect("connect is tracked until it completes");
             let next = if is_given_up { None } else { connecting.rest.next() };
             let Some(peer) = next else {
-                let connecting = self.connecting.remove(&id).expect("it was found above");
+                let connecting = self.connecting.remove(&id).expect("entry was found above");
                 self.finish(id, Outcome::Connected(Err(connecting.last)));
                 return;
             };
@@ -196,7 +197,7 @@ impl Uring {
         }
     }
 
-    /// The kernel is done with a job: it is continued or its operation has an outcome.
+    /// Handles a kernel completion by resubmitting the rest of the job or completing its operation.
     fn job_done(&mut self, id: OpId, job: Job, result: i32) {
         let result = match usize::try_from(result) {
             Ok(count) => Ok(count),
@@ -260,8 +261,8 @@ impl Uring {
 
     fn accept_done(&mut self, id: OpId, address: &RawAddress, result: io::Result<usize>) {
         let accepted = result.and_then(|fd| {
-            let fd = ring::owned(RawFd::try_from(fd).expect("a descriptor has 31 bits"))?;
-            // A connection that is broken already says nothing about the listener.
+            let fd = ring::owned(RawFd::try_from(fd).expect("descriptor fits in RawFd"))?;
+            // Report `ConnectionAborted`, because a connection that is already broken is not a listener failure.
             let peer = ring::set_no_delay(&fd).and_then(|()| address.to_address());
             let peer = peer.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
             Ok((self.keep(fd, false), peer))
@@ -277,13 +278,13 @@ impl Uring {
                 self.finish(id, Outcome::Connected(Ok((number, peer))));
             }
             Err(error) => {
-                self.connecting.get_mut(&id).expect("a connect is listed until its outcome").last = error;
+                self.connecting.get_mut(&id).expect("connect is tracked until it completes").last = error;
                 self.connect_next(id);
             }
         }
     }
 
-    /// A helper thread is done.
+    /// Handles the result of a blocking call.
     fn helped(&mut self, finished: Finished) {
         let Finished { id, result, .. } = finished;
         let outcome = match result {
@@ -294,7 +295,7 @@ impl Uring {
             Helped::Locked(Ok(fd)) => Outcome::Fs(Ok(crate::driver::FsAnswer::Locked(self.keep(fd, false)))),
             Helped::Locked(Err(error)) => Outcome::Fs(Err(error)),
             Helped::Resolved(addresses) => {
-                let connecting = self.connecting.get_mut(&id).expect("a connect is listed until its outcome");
+                let connecting = self.connecting.get_mut(&id).expect("connect is tracked until it completes");
                 match addresses {
                     Ok(addresses) => connecting.rest = addresses.into_iter(),
                     Err(error) => connecting.last = error,
@@ -317,7 +318,7 @@ impl Uring {
         for event in events.drain(..) {
             match event {
                 Event::Done(id, job, result) => self.job_done(id, job, result),
-                // Its ring is gone, or full: the slower way.
+                // The target ring is closed or full, so fall back to its eventfd.
                 Event::WakeFailed(number) => self.known[number].wake(),
             }
         }
@@ -339,7 +340,7 @@ impl Uring {
     }
 }
 
-/// Errors after which the same job is simply tried again.
+/// Returns whether a job that failed with this result should be resubmitted unchanged.
 fn is_passing(result: i32) -> bool {
     result == -libc::EINTR || result == -libc::EAGAIN
 }
@@ -349,7 +350,7 @@ fn progress(count: usize, least: usize) -> io::Result<()> {
 }
 
 fn slot(fd: RawFd) -> usize {
-    usize::try_from(fd).expect("an open descriptor is not negative")
+    usize::try_from(fd).expect("open descriptor is not negative")
 }
 
 impl Driver for Uring {
@@ -392,7 +393,7 @@ impl Driver for Uring {
     }
 
     fn now(&self) -> Moment {
-        Moment::from_duration(START.get_or_init(Instant::now).elapsed())
+        Moment::from_duration(START.get_or_init(StdInstant::now).elapsed())
     }
 
     fn wall_clock_ms(&self) -> i64 {
@@ -415,14 +416,14 @@ impl Driver for Uring {
             self.known.push(Arc::clone(other));
             self.known.len() - 1
         });
-        self.ring.wake(ring, u32::try_from(number).expect("a process has few shards"));
+        self.ring.wake(ring, u32::try_from(number).expect("shard count fits in u32"));
     }
 
     fn stop(&mut self) {
         self.stopping = true;
         self.ring.cancel_jobs();
         while self.ring.in_kernel() > 0 || self.inbox.wanted_in_flight() > 0 {
-            // Its event tells of the end of a call on names.
+            // The blocking pool signals the eventfd when a file system call finishes, which ends this wait.
             self.ring.enter(RingWait::Forever);
             self.take_events();
             self.take_helped();
@@ -437,7 +438,7 @@ impl Driver for Uring {
     }
 }
 
-/// Wakes one shard: by a message from ring to ring, or by its event from any thread.
+/// Wakes a shard, either with a ring-to-ring message or, from any thread, through its eventfd.
 struct RingWake {
     event: Arc<OwnedFd>,
     ring: RawFd,
@@ -453,7 +454,7 @@ impl RemoteWake for RingWake {
     }
 }
 
-/// Random bytes of the system, taken in pieces.
+/// A buffered reader of `/dev/urandom`.
 struct RandomBytes {
     source: std::fs::File,
     bytes: [u8; 512],
@@ -468,7 +469,7 @@ impl RandomBytes {
     fn fill(&mut self, bytes: &mut [u8]) {
         for byte in bytes {
             if self.used == self.bytes.len() {
-                self.source.read_exact(&mut self.bytes).expect("the system's random bytes do not end");
+                self.source.read_exact(&mut self.bytes).expect("failed to read /dev/urandom");
                 self.used = 0;
             }
             *byte = std::mem::take(&mut self.bytes[self.used]);
@@ -490,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_shard_does_not_wait_for_the_address_of_a_name() {
+    fn shutdown_does_not_wait_for_dns_lookup() {
         let mut driver = Uring::new().unwrap();
         driver.push(OpId::new(0, 1), connect());
         assert_eq!(driver.inbox.wanted_in_flight(), 0);
@@ -498,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_names_and_other_calls_do_not_wait_for_each_other() {
+    fn dns_lookup_is_not_blocked_by_busy_blocking_pool() {
         let mut driver = Uring::new().unwrap();
         let gate = Arc::new(Mutex::new(()));
         let closed = gate.lock().unwrap();

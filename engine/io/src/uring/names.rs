@@ -1,4 +1,4 @@
-//! Calls on names of the file system, as they run on a helper thread.
+//! The blocking implementations of path-based file system calls. They run on the blocking pool.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -27,8 +27,8 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> io::Result<OpenedFile> 
     Ok(OpenedFile { fd: OwnedFd::from(file), stable_writes })
 }
 
-/// Whether the device of a file system checks the bytes of a write while it reads them. Unknown devices (network, overlay)
-/// do as far as we know.
+/// Returns whether the block device requires data to stay unchanged during a write. Unknown devices, such as network
+/// and overlay file systems, are assumed to require it.
 fn needs_stable_writes(device: u64) -> bool {
     let (major, minor) = (libc::major(device), libc::minor(device));
     let block = format!("/sys/dev/block/{major}:{minor}");
@@ -78,7 +78,7 @@ fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
                 let is_dir = metadata.is_dir();
                 entries.push(DirEntry { name, is_dir, len: if is_dir { 0 } else { metadata.len() } });
             }
-            // Removed meanwhile.
+            // The entry was removed after it was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

@@ -1,8 +1,10 @@
-//! The ring itself: every pointer that the kernel gets, and every system call that the standard library does not have.
+//! The low-level io_uring wrapper. It contains every pointer passed to the kernel and every system call that std does
+//! not provide.
 //!
-//! Invariant: a job and the memory it points to stay in `jobs` from `start` until the kernel's completion; a ring that is
-//! dropped before leaks them. All pointers go to heap memory, so a job may move within `jobs`.
-//! Invariant: the descriptor of a job is open until its completion, because the job holds its handle (or is the close).
+//! # Invariants
+//! - A job and its buffers stay in `jobs` from `start` until the kernel completes it. Dropping the ring earlier leaks
+//!   them. All pointers refer to heap memory, so a job may move within `jobs`.
+//! - A job's descriptor stays open until the job completes, because the job holds its handle or is itself the close.
 #![expect(unsafe_code, reason = "the kernel reads and writes memory by address")]
 
 use std::collections::VecDeque;
@@ -21,17 +23,17 @@ use crate::driver::{Handle, InFlight, OpId};
 use crate::limits::{BULK_SLICE, LISTEN_BACKLOG, RING_COMPLETIONS, RING_ENTRIES, SEND_PARTS_MAX};
 use crate::memory::{BLOCK, BlockLease, ReadBuffer};
 
-/// Completions with this bit belong to the ring, the others carry an `OpId`.
+/// Marks the `user_data` of the ring's internal entries. All other entries carry an `OpId`.
 const OWN: u64 = 1 << 63;
 const EVENT_READ: u64 = OWN | 1 << 32;
-/// What another shard's message leaves here.
+/// The `user_data` of a wakeup message received from another shard.
 const WOKEN: u64 = OWN | 2 << 32;
-/// Completions nobody looks at.
+/// The `user_data` of entries whose completions are discarded.
 const IGNORED: u64 = OWN | 3 << 32;
-/// A message that could not be sent; the low half says to whom.
+/// The `user_data` of a wakeup message that failed. The low 32 bits identify the target shard.
 const WAKE_FAILED: u64 = OWN | 4 << 32;
 
-/// One operation in the kernel, with the memory and the handle it needs.
+/// An operation submitted to the kernel, together with the buffers and the handle that it must keep alive.
 pub(super) enum Job {
     Read { fd: RawFd, file: Handle, buffer: ReadBuffer, position: u64 },
     Write { fd: RawFd, file: Handle, source: Source, position: u64, in_flight: InFlight },
@@ -44,10 +46,10 @@ pub(super) enum Job {
     Send { fd: RawFd, stream: Handle, rest: Rest, in_flight: InFlight },
 }
 
-/// What a write has still to do.
+/// The buffers and progress of a write.
 pub(super) struct Source {
     blocks: BlockLease,
-    /// A copy of the last block, for devices that check what they read.
+    /// A copy of the last block, for devices that require stable writes.
     bounce: Option<ReadBuffer>,
     written: usize,
     vectors: Box<[libc::iovec; 2]>,
@@ -63,14 +65,14 @@ impl Source {
         self.blocks.len() + self.bounce.as_ref().map_or(0, ReadBuffer::filled)
     }
 
-    /// Counts whole blocks; whether the write is complete.
+    /// Advances by `count` bytes, rounded down to whole blocks, and returns whether the write is complete.
     pub(super) fn advance(&mut self, count: usize) -> bool {
         self.written += count - count % BLOCK;
-        assert!(self.written <= self.len(), "the device wrote at most what it was given");
+        assert!(self.written <= self.len(), "kernel reported more bytes written than submitted");
         self.written == self.len()
     }
 
-    /// The parts that remain, and how many of the two vectors are used.
+    /// Returns a pointer to the iovecs of the unwritten data and their count, which is 1 or 2.
     fn vectors(&mut self) -> (*const libc::iovec, u32) {
         let in_blocks = self.blocks.len() - self.written.min(self.blocks.len());
         let mut used = 0;
@@ -89,7 +91,7 @@ impl Source {
     }
 }
 
-/// What a send has still to do: the parts from the first unfinished one on.
+/// The unsent buffers of a send.
 pub(super) struct Rest {
     parts: VecDeque<Bytes>,
     vectors: Vec<libc::iovec>,
@@ -98,12 +100,12 @@ pub(super) struct Rest {
 
 impl Rest {
     pub(super) fn new(parts: Vec<Bytes>) -> Rest {
-        // Safety: a message header of zeros is an empty one.
+        // SAFETY: An all-zero `msghdr` is a valid empty header.
         let header = unsafe { std::mem::zeroed() };
         Rest { parts: parts.into(), vectors: Vec::new(), header: Box::new(header) }
     }
 
-    /// Takes off what was sent; whether that was all.
+    /// Discards the `count` bytes that were sent and returns whether the send is complete.
     pub(super) fn advance(&mut self, mut count: usize) -> bool {
         while let Some(first) = self.parts.front_mut() {
             if count < first.len() {
@@ -113,7 +115,7 @@ impl Rest {
             count -= first.len();
             self.parts.pop_front();
         }
-        assert_eq!(count, 0, "the socket took at most what it was given");
+        assert_eq!(count, 0, "kernel reported more bytes sent than submitted");
         true
     }
 
@@ -133,7 +135,7 @@ impl Rest {
     }
 }
 
-/// A socket address as the kernel writes and reads it.
+/// A socket address in the kernel's representation.
 pub(super) struct RawAddress {
     storage: libc::sockaddr_storage,
     len: libc::socklen_t,
@@ -141,7 +143,7 @@ pub(super) struct RawAddress {
 
 impl RawAddress {
     pub(super) fn empty() -> Box<RawAddress> {
-        // Safety: an address of zeros is one without a family.
+        // SAFETY: An all-zero `sockaddr_storage` is valid and has family `AF_UNSPEC`.
         let storage = unsafe { std::mem::zeroed() };
         Box::new(RawAddress { storage, len: socklen(size_of::<libc::sockaddr_storage>()) })
     }
@@ -157,7 +159,7 @@ impl RawAddress {
                     sin_addr: libc::in_addr { s_addr: u32::from(*v4.ip()).to_be() },
                     sin_zero: [0; 8],
                 };
-                // Safety: a storage is large and aligned enough for each family's address.
+                // SAFETY: `sockaddr_storage` has sufficient size and alignment for `sockaddr_in`.
                 unsafe { storage.cast::<libc::sockaddr_in>().write(value) };
                 raw.len = socklen(size_of::<libc::sockaddr_in>());
             }
@@ -169,7 +171,7 @@ impl RawAddress {
                     sin6_addr: libc::in6_addr { s6_addr: v6.ip().octets() },
                     sin6_scope_id: v6.scope_id(),
                 };
-                // Safety: as above.
+                // SAFETY: `sockaddr_storage` has sufficient size and alignment for `sockaddr_in6`.
                 unsafe { storage.cast::<libc::sockaddr_in6>().write(value) };
                 raw.len = socklen(size_of::<libc::sockaddr_in6>());
             }
@@ -181,35 +183,35 @@ impl RawAddress {
         let storage = &raw const self.storage;
         match libc::c_int::from(self.storage.ss_family) {
             libc::AF_INET => {
-                // Safety: the family says which address the storage holds.
+                // SAFETY: The family is `AF_INET`, so the storage holds a `sockaddr_in`.
                 let value = unsafe { storage.cast::<libc::sockaddr_in>().read() };
                 let ip = Ipv4Addr::from(u32::from_be(value.sin_addr.s_addr));
                 Ok(SocketAddr::new(IpAddr::V4(ip), u16::from_be(value.sin_port)))
             }
             libc::AF_INET6 => {
-                // Safety: as above.
+                // SAFETY: The family is `AF_INET6`, so the storage holds a `sockaddr_in6`.
                 let value = unsafe { storage.cast::<libc::sockaddr_in6>().read() };
                 let ip = Ipv6Addr::from(value.sin6_addr.s6_addr);
                 Ok(SocketAddr::new(IpAddr::V6(ip), u16::from_be(value.sin6_port)))
             }
-            other => Err(io::Error::other(format!("socket address of family {other}"))),
+            other => Err(io::Error::other(format!("unsupported socket address family {other}"))),
         }
     }
 }
 
 fn socklen(len: usize) -> libc::socklen_t {
-    libc::socklen_t::try_from(len).expect("an address has a few bytes")
+    libc::socklen_t::try_from(len).expect("length fits in socklen_t")
 }
 
 fn family(family: libc::c_int) -> libc::sa_family_t {
-    libc::sa_family_t::try_from(family).expect("families are small numbers")
+    libc::sa_family_t::try_from(family).expect("address family fits in sa_family_t")
 }
 
-/// What came out of the ring.
+/// An event from the completion queue.
 pub(super) enum Event {
-    /// The kernel is done with a job: its result, negative for an error number.
+    /// A job completed with this result. A negative result is a negated `errno`.
     Done(OpId, Job, i32),
-    /// The message to the shard with this number could not be sent.
+    /// The wakeup message to the shard with this index could not be delivered.
     WakeFailed(usize),
 }
 
@@ -217,9 +219,9 @@ pub(super) struct Ring {
     ring: IoUring,
     jobs: Vec<Option<(OpId, Job)>>,
     in_kernel: usize,
-    /// Entries for which the submission ring had no room, in order.
+    /// Entries that did not fit in the submission queue, in submission order.
     backlog: VecDeque<squeue::Entry>,
-    /// Written by other threads to wake this one.
+    /// The eventfd that other threads write to wake this ring.
     event: Arc<OwnedFd>,
     event_count: Box<u64>,
     event_armed: bool,
@@ -228,7 +230,7 @@ pub(super) struct Ring {
 }
 
 impl Ring {
-    /// On the thread that uses it.
+    /// Creates a ring. It must be called on the thread that will use the ring.
     pub(super) fn new() -> io::Result<Ring> {
         let ring = IoUring::builder()
             .setup_single_issuer()
@@ -238,7 +240,7 @@ impl Ring {
             .setup_submit_all()
             .setup_cqsize(RING_COMPLETIONS)
             .build(RING_ENTRIES)?;
-        // Safety: takes no memory; the result is checked.
+        // SAFETY: The call takes no pointers, and its result is checked.
         let event = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
         let mut ring = Ring {
             ring,
@@ -271,7 +273,7 @@ impl Ring {
         self.in_kernel == 0 && !self.event_armed
     }
 
-    /// Gives a job to the kernel, for the first time or for what remains of it.
+    /// Queues a job for submission. A partially completed job is queued again for its remainder.
     pub(super) fn start(&mut self, id: OpId, mut job: Job) {
         let entry = entry_of(&mut job).user_data(id.to_u64());
         let slot = id.slot();
@@ -279,12 +281,12 @@ impl Ring {
             self.jobs.resize_with(slot + 1, || None);
         }
         let before = self.jobs[slot].replace((id, job));
-        assert!(before.is_none(), "one job in flight for one operation");
+        assert!(before.is_none(), "operation already has a job in flight");
         self.in_kernel += 1;
         self.queue(entry);
     }
 
-    /// Asks the kernel to end a job early; its completion comes in any case.
+    /// Requests cancellation of a job and returns whether the job is in flight. Its completion still arrives.
     pub(super) fn cancel(&mut self, id: OpId) -> bool {
         let known = matches!(self.jobs.get(id.slot()), Some(Some((other, _))) if *other == id);
         if known {
@@ -298,7 +300,7 @@ impl Ring {
         ids.into_iter().for_each(|id| self.queue_cancel(id));
     }
 
-    /// Other threads wake this ring no more.
+    /// Cancels the eventfd read, after which other threads can no longer wake this ring.
     pub(super) fn cancel_event(&mut self) {
         self.event_wanted = false;
         if self.event_armed {
@@ -311,7 +313,7 @@ impl Ring {
         self.queue(cancel.flags(squeue::Flags::SKIP_SUCCESS).user_data(IGNORED));
     }
 
-    /// Sends a message to another ring. A failure comes as `Event::WakeFailed(number)`.
+    /// Sends a wakeup message to another ring. A failure is reported as `Event::WakeFailed(number)`.
     pub(super) fn wake(&mut self, ring: RawFd, number: u32) {
         let message = opcode::MsgRingData::new(Fd(ring), 0, WOKEN, None).build();
         self.queue(message.flags(squeue::Flags::SKIP_SUCCESS).user_data(WAKE_FAILED | u64::from(number)));
@@ -331,8 +333,8 @@ impl Ring {
     fn fill_submission(&mut self) {
         let mut submission = self.ring.submission();
         while let Some(entry) = self.backlog.front() {
-            // Safety: every entry comes from `entry_of` (its memory is in `jobs`), or points to `event_count`, which lives
-            // as long as this ring or is leaked with it, or points nowhere.
+            // SAFETY: Every entry points to memory owned by a job in `jobs` (see `entry_of`), points to `event_count`,
+            // which lives as long as the ring or is leaked, or contains no pointer.
             if unsafe { submission.push(entry) }.is_err() {
                 break;
             }
@@ -340,11 +342,11 @@ impl Ring {
         }
     }
 
-    /// Submits what is queued, and waits for a completion as `wait` says.
+    /// Submits queued entries and blocks for a completion as long as `wait` allows.
     pub(super) fn enter(&mut self, wait: RingWait) {
         while !self.backlog.is_empty() {
             if self.ring.submit().is_err() {
-                // The completion ring is full (EBUSY): the caller empties it and comes again.
+                // The completion queue is full (`EBUSY`). The caller drains it and calls again.
                 return;
             }
             self.fill_submission();
@@ -363,21 +365,22 @@ impl Ring {
             }
         };
         if let Err(error) = result {
-            // ETIME: the time is up. EINTR: a signal. EBUSY, EAGAIN: the caller takes completions and comes again.
+            // `ETIME` is a timeout and `EINTR` a signal. After `EBUSY` or `EAGAIN`, the caller drains completions and
+            // calls again.
             let expected = [libc::ETIME, libc::EINTR, libc::EBUSY, libc::EAGAIN];
             assert!(error.raw_os_error().is_some_and(|code| expected.contains(&code)), "io_uring_enter: {error}");
         }
     }
 
-    /// Takes all completions that are there.
+    /// Drains the completion queue into `events`.
     pub(super) fn take(&mut self, events: &mut Vec<Event>) {
         let mut completed = std::mem::take(&mut self.completed);
         completed.extend(self.ring.completion().map(|entry| (entry.user_data(), entry.result())));
         for (user_data, result) in completed.drain(..) {
             if user_data & OWN == 0 {
                 let id = OpId::from_u64(user_data);
-                let (known, job) = self.jobs[id.slot()].take().expect("a completion belongs to a job in flight");
-                assert_eq!(known, id, "a completion belongs to the job in its slot");
+                let (known, job) = self.jobs[id.slot()].take().expect("completion must belong to an in-flight job");
+                assert_eq!(known, id, "completion does not match the job in its slot");
                 self.in_kernel -= 1;
                 events.push(Event::Done(id, job, result));
                 continue;
@@ -390,7 +393,7 @@ impl Ring {
                     }
                 }
                 WAKE_FAILED => {
-                    let number = usize::try_from(user_data & 0xffff_ffff).expect("32 bits fit a usize");
+                    let number = usize::try_from(user_data & 0xffff_ffff).expect("u32 fits in usize");
                     events.push(Event::WakeFailed(number));
                 }
                 _ => {}
@@ -403,7 +406,7 @@ impl Ring {
 impl Drop for Ring {
     fn drop(&mut self) {
         if !self.is_idle() {
-            // The kernel may still write there.
+            // Leak the buffers, because the kernel may still write to them.
             std::mem::forget(std::mem::take(&mut self.jobs));
             Box::leak(std::mem::take(&mut self.event_count));
         }
@@ -417,16 +420,16 @@ pub(super) enum RingWait {
     Forever,
 }
 
-/// The kernel's description of a job. Pointers go to heap memory that the job owns.
+/// Builds the submission queue entry for a job. Its pointers refer to heap memory that the job owns.
 fn entry_of(job: &mut Job) -> squeue::Entry {
     match job {
         Job::Read { fd, buffer, position, .. } => {
-            let at = *position + u64::try_from(buffer.filled()).expect("a length fits 64 bits");
+            let at = *position + u64::try_from(buffer.filled()).expect("length fits in u64");
             let len = u32::try_from(buffer.capacity() - buffer.filled()).expect("a read is bounded by READ_BYTES_MAX");
             opcode::Read::new(Fd(*fd), buffer.spare(), len).offset(at).build()
         }
         Job::Write { fd, source, position, .. } => {
-            let at = *position + u64::try_from(source.written).expect("a length fits 64 bits");
+            let at = *position + u64::try_from(source.written).expect("length fits in u64");
             let (vectors, count) = source.vectors();
             opcode::Writev::new(Fd(*fd), vectors, count).offset(at).build()
         }
@@ -449,30 +452,31 @@ fn entry_of(job: &mut Job) -> squeue::Entry {
     }
 }
 
-/// Counts bytes that a completed `Job::Read` put into its buffer.
+/// Marks the bytes that a completed `Job::Read` wrote as filled.
 pub(super) fn advance_read(buffer: &mut ReadBuffer, count: usize) {
-    // Safety: the kernel reports that it wrote `count` bytes at `spare()`.
+    // SAFETY: The kernel reported that it wrote `count` bytes at `spare()`.
     unsafe { buffer.advance(count) };
 }
 
-/// Counts bytes that a completed `Job::Recv` put into its buffer.
+/// Extends the buffer over the bytes that a completed `Job::Recv` wrote.
 pub(super) fn advance_recv(buffer: &mut BytesMut, count: usize) {
-    // Safety: the kernel reports that it wrote `count` bytes at the start of the spare capacity.
+    // SAFETY: The kernel reported that it wrote `count` bytes at the start of the spare capacity.
     unsafe { buffer.advance_mut(count) };
 }
 
-/// Owns a descriptor that a system call of this file or a completion gave.
+/// Takes ownership of a descriptor returned by a system call or a completion. A negative value yields the last OS
+/// error.
 pub(super) fn owned(result: RawFd) -> io::Result<OwnedFd> {
     match result {
         ..0 => Err(io::Error::last_os_error()),
-        // Safety: the kernel has just given it, and nobody else owns it.
+        // SAFETY: The kernel has just returned this descriptor, so it has no other owner.
         fd => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
     }
 }
 
-/// Looks at a descriptor as a file of the standard library, without owning it.
+/// Calls a closure with a borrowed descriptor wrapped as a `std::fs::File`.
 pub(super) fn with_file<R>(fd: BorrowedFd<'_>, look: impl FnOnce(&File) -> R) -> R {
-    // Safety: borrowed for this call, and not closed at its end.
+    // SAFETY: The descriptor is borrowed for the whole call, and `ManuallyDrop` prevents it from being closed.
     let file = ManuallyDrop::new(unsafe { File::from_raw_fd(fd.as_raw_fd()) });
     look(&file)
 }
@@ -483,14 +487,14 @@ fn check(result: impl Into<i64>) -> io::Result<()> {
 
 fn socket(address: &SocketAddr) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    // Safety: takes no memory; the result is checked.
+    // SAFETY: The call takes no pointers, and its result is checked.
     owned(unsafe { libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) })
 }
 
 fn set_option(fd: &OwnedFd, level: libc::c_int, option: libc::c_int) -> io::Result<()> {
     let on: libc::c_int = 1;
     let len = socklen(size_of::<libc::c_int>());
-    // Safety: the value lives during the call and has the length given.
+    // SAFETY: `on` outlives the call and is `len` bytes long.
     check(unsafe { libc::setsockopt(fd.as_raw_fd(), level, option, (&raw const on).cast(), len) })
 }
 
@@ -498,44 +502,44 @@ pub(super) fn set_no_delay(fd: &OwnedFd) -> io::Result<()> {
     set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY)
 }
 
-/// A socket to connect with `Job::Connect`.
+/// Creates a socket for `Job::Connect`.
 pub(super) fn stream_socket(address: &SocketAddr) -> io::Result<OwnedFd> {
     let socket = socket(address)?;
     set_no_delay(&socket)?;
     Ok(socket)
 }
 
-/// A bound, listening socket and its address.
+/// Creates a listening socket and returns it with its bound address.
 pub(super) fn listening_socket(address: SocketAddr) -> io::Result<(OwnedFd, SocketAddr)> {
     let socket = socket(&address)?;
     set_option(&socket, libc::SOL_SOCKET, libc::SO_REUSEADDR)?;
     set_option(&socket, libc::SOL_SOCKET, libc::SO_REUSEPORT)?;
     let raw = RawAddress::new(address);
-    // Safety: the address lives during the call and has the length given.
+    // SAFETY: `raw` outlives the call and holds an address of `raw.len` bytes.
     check(unsafe { libc::bind(socket.as_raw_fd(), (&raw const raw.storage).cast(), raw.len) })?;
-    // Safety: takes no memory.
+    // SAFETY: The call takes no pointers.
     check(unsafe { libc::listen(socket.as_raw_fd(), LISTEN_BACKLOG) })?;
     let mut bound = RawAddress::empty();
     let bound = &mut *bound;
-    // Safety: storage and length live during the call; the length is that of the storage.
+    // SAFETY: Both pointers are valid for the call, and `len` is the size of `storage`.
     check(unsafe { libc::getsockname(socket.as_raw_fd(), (&raw mut bound.storage).cast(), &raw mut bound.len) })?;
     let address = bound.to_address()?;
     Ok((socket, address))
 }
 
-/// Half-close.
+/// Shuts down the write half of a socket.
 pub(super) fn shutdown_writes(fd: RawFd) -> io::Result<()> {
-    // Safety: takes no memory.
+    // SAFETY: The call takes no pointers.
     check(unsafe { libc::shutdown(fd, libc::SHUT_WR) })
 }
 
-/// Binds the calling thread to one processor.
+/// Pins the calling thread to one CPU.
 pub(crate) fn pin_to_cpu(cpu: usize) -> io::Result<()> {
     let bits = 8 * size_of::<libc::cpu_set_t>();
     if cpu >= bits {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("processor {cpu} of at most {bits}")));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("CPU index {cpu} must be below {bits}")));
     }
-    // Safety: a set of zeros is the empty set; the processor lies within it; the set lives during the call.
+    // SAFETY: An all-zero `cpu_set_t` is the empty set, `cpu` was bounds-checked above, and `set` outlives the call.
     check(unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         libc::CPU_SET(cpu, &mut set);
@@ -543,17 +547,19 @@ pub(crate) fn pin_to_cpu(cpu: usize) -> io::Result<()> {
     })
 }
 
-/// The calling thread, and those that it starts, are `SCHED_BATCH` with a long slice: they take the processor from nobody when they wake,
-/// and since Linux 6.12 threads with a shorter slice take it from them. Their share of it stays.
+/// Switches the calling thread, and the threads that it spawns, to `SCHED_BATCH` with a long time slice.
+///
+/// These threads never preempt others when they wake. Since Linux 6.12, threads with a shorter slice also preempt them.
+/// Their CPU share is unchanged.
 pub(crate) fn schedule_as_bulk() -> io::Result<()> {
-    // Safety: all fields are numbers.
+    // SAFETY: All fields of `sched_attr` are integers, for which zero is valid.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
-    // Safety: the attributes live during the call and have the size given.
+    // SAFETY: `attributes` outlives the call and has the given size.
     check(unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) })?;
     attributes.sched_policy = libc::SCHED_BATCH.cast_unsigned();
     attributes.sched_priority = 0;
-    attributes.sched_runtime = u64::try_from(BULK_SLICE.as_nanos()).expect("some milliseconds");
-    // Safety: as above; the kernel has written their size into them.
+    attributes.sched_runtime = u64::try_from(BULK_SLICE.as_nanos()).expect("time slice in nanoseconds fits in u64");
+    // SAFETY: `attributes` outlives the call, and `sched_getattr` has set its size field.
     check(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })
 }
 
@@ -568,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_with_a_copied_last_block_goes_on_where_it_was_cut() {
+    fn short_write_with_bounce_buffer_resumes_at_block_boundary() {
         let arena = Arena::new(1 << 20);
         let mut writer = arena.chunk(3 * BLOCK).unwrap();
         writer.append(&[1; 3 * BLOCK - 5]).unwrap();
@@ -586,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_block_is_written_from_its_copy() {
+    fn single_block_write_uses_only_bounce_buffer() {
         let arena = Arena::new(1 << 20);
         let mut writer = arena.chunk(BLOCK).unwrap();
         writer.append(b"x").unwrap();
@@ -599,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn a_send_goes_on_behind_what_was_sent() {
+    fn partial_send_resumes_after_sent_bytes() {
         let mut rest = Rest::new(vec![Bytes::from_static(b"abc"), Bytes::from_static(b"de"), Bytes::from_static(b"f")]);
         assert!(!rest.advance(4));
         assert_eq!(rest.parts.iter().map(|part| &part[..]).collect::<Vec<_>>(), [&b"e"[..], b"f"]);
@@ -608,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_survive_the_way_to_the_kernel_and_back() {
+    fn raw_address_round_trips() {
         for text in ["10.1.2.3:9092", "[fe80::1]:65535", "[::]:0", "255.0.0.1:1"] {
             let address: SocketAddr = text.parse().unwrap();
             assert_eq!(RawAddress::new(address).to_address().unwrap(), address);

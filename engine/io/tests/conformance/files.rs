@@ -1,4 +1,4 @@
-//! Claims on files and names.
+//! Conformance cases for files and directories.
 
 use std::future::Future;
 use std::io;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use sakia_io::{Arena, BLOCK, BlockLease, ChunkWriter, Class, File, OpenOptions, fs, sleep, spawn};
 
-use crate::ground::Ground;
+use crate::test_env::TestEnv;
 
 const NEW: OpenOptions = OpenOptions { create: true, direct: true, write: true };
 const READ: OpenOptions = OpenOptions { create: false, direct: true, write: false };
@@ -34,7 +34,7 @@ fn blocks_of(bytes: &[u8]) -> BlockLease {
     chunk_of(bytes).blocks(0..bytes.len())
 }
 
-/// Polls once, so that the operation is begun.
+/// Polls the future once, which submits its operation.
 async fn begin<F: Future>(future: std::pin::Pin<&mut F>) -> Option<F::Output> {
     let mut future = Some(future);
     std::future::poll_fn(move |cx| match future.take().unwrap().poll(cx) {
@@ -50,9 +50,9 @@ async fn written(path: &Path, bytes: &[u8]) -> File {
     file
 }
 
-pub async fn a_file_reads_back_what_was_written(ground: Ground) {
+pub async fn file_reads_back_written_data(test_env: TestEnv) {
     for (len, direct) in [(1, true), (BLOCK, true), (3 << 20, true), (100_000, false)] {
-        let path = ground.folder.join(format!("file-{len}"));
+        let path = test_env.dir.join(format!("file-{len}"));
         let bytes = pattern(len, 1);
         let file = File::open(&path, OpenOptions { direct, ..NEW }).await.unwrap();
         assert_eq!(file.size().await.unwrap(), 0);
@@ -68,9 +68,9 @@ pub async fn a_file_reads_back_what_was_written(ground: Ground) {
     }
 }
 
-pub async fn a_read_is_clamped_to_the_end_of_the_file(ground: Ground) {
+pub async fn read_is_clamped_to_end_of_file(test_env: TestEnv) {
     let bytes = pattern(3 * BLOCK, 2);
-    let file = written(&ground.folder.join("file"), &bytes).await;
+    let file = written(&test_env.dir.join("file"), &bytes).await;
     file.truncate(10_000).await.unwrap();
     assert_eq!(file.size().await.unwrap(), 10_000);
     assert!(file.read(0, 1 << 20).await.unwrap() == bytes[..10_000]);
@@ -80,9 +80,9 @@ pub async fn a_read_is_clamped_to_the_end_of_the_file(ground: Ground) {
     assert!(file.read(5, 0).await.unwrap().is_empty());
 }
 
-pub async fn a_read_of_any_position_and_length_is_exact(ground: Ground) {
+pub async fn unaligned_reads_return_exact_bytes(test_env: TestEnv) {
     let bytes = pattern(40 * BLOCK, 3);
-    let file = written(&ground.folder.join("file"), &bytes).await;
+    let file = written(&test_env.dir.join("file"), &bytes).await;
     let mut state = 5_u64;
     for _ in 0..300 {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -94,9 +94,9 @@ pub async fn a_read_of_any_position_and_length_is_exact(ground: Ground) {
     }
 }
 
-pub async fn truncation_cuts_and_extends_with_zeros(ground: Ground) {
+pub async fn truncate_shrinks_and_zero_extends(test_env: TestEnv) {
     let bytes = pattern(2 * BLOCK, 4);
-    let file = written(&ground.folder.join("file"), &bytes).await;
+    let file = written(&test_env.dir.join("file"), &bytes).await;
     file.truncate(100).await.unwrap();
     file.truncate(5_000).await.unwrap();
     let mut expected = bytes[..100].to_vec();
@@ -108,8 +108,8 @@ pub async fn truncation_cuts_and_extends_with_zeros(ground: Ground) {
     assert!(file.read(0, 10_000).await.unwrap() == bytes[..]);
 }
 
-pub async fn allocation_leaves_the_size(ground: Ground) {
-    let file = written(&ground.folder.join("file"), &[1; BLOCK]).await;
+pub async fn allocate_does_not_change_size(test_env: TestEnv) {
+    let file = written(&test_env.dir.join("file"), &[1; BLOCK]).await;
     file.allocate(1 << 20).await.unwrap();
     assert_eq!(file.size().await.unwrap(), 4096);
     file.write_range(blocks_of(&[2; 2 * BLOCK]), 8192).await.unwrap();
@@ -118,8 +118,8 @@ pub async fn allocation_leaves_the_size(ground: Ground) {
     assert_eq!((read[4095], read[4096], read[8191], read[8192]), (1, 0, 0, 2));
 }
 
-pub async fn the_tail_in_place_is_rewritten_while_it_grows(ground: Ground) {
-    let file = File::open(&ground.folder.join("segment"), NEW).await.unwrap();
+pub async fn tail_block_is_rewritten_while_it_grows(test_env: TestEnv) {
+    let file = File::open(&test_env.dir.join("segment"), NEW).await.unwrap();
     let mut writer = Arena::new(1 << 20).chunk(1 << 20).unwrap();
     let expected = pattern(900_000, 6);
     let (mut appended, mut stored, mut round) = (0, 0, 0_usize);
@@ -140,24 +140,24 @@ pub async fn the_tail_in_place_is_rewritten_while_it_grows(ground: Ground) {
         let blocks = writer.blocks(from..to);
         let position = u64::try_from(blocks.start()).unwrap();
         let mut write = pin!(file.write_range(blocks, position));
-        // The device has the last block while it grows.
+        // Append to the last block while its write is in flight.
         if begin(write.as_mut()).await.is_none() {
             grown_in_flight += append(&mut writer, &mut appended);
             write.await.unwrap();
         }
         stored = to;
         let read = file.read(u64::try_from(from).unwrap(), to - from).await.unwrap();
-        assert!(read == expected[from..to], "what was appended before the write is stored");
+        assert!(read == expected[from..to], "bytes appended before the write must be on disk");
     }
     assert!(grown_in_flight > 0, "some bytes were appended while a write was in flight");
     file.sync().await.unwrap();
     assert!(file.read(0, expected.len()).await.unwrap() == expected[..]);
     assert!(writer.lease(0..expected.len()) == expected[..]);
-    assert!(!writer.is_shared(), "no write holds the chunk any more");
+    assert!(!writer.is_shared(), "a write still references the chunk");
 }
 
-pub async fn writes_apart_may_be_in_flight_together(ground: Ground) {
-    let file = File::open(&ground.folder.join("file"), NEW).await.unwrap();
+pub async fn disjoint_writes_run_concurrently(test_env: TestEnv) {
+    let file = File::open(&test_env.dir.join("file"), NEW).await.unwrap();
     let bytes = pattern(64 * BLOCK, 7);
     let writer = chunk_of(&bytes);
     let mut tasks = Vec::new();
@@ -173,15 +173,15 @@ pub async fn writes_apart_may_be_in_flight_together(ground: Ground) {
     assert!(file.read(0, bytes.len()).await.unwrap() == bytes[..]);
 }
 
-pub async fn a_dropped_write_holds_its_memory_and_its_blocks(ground: Ground) {
-    let file = File::open(&ground.folder.join("file"), NEW).await.unwrap();
+pub async fn dropped_write_keeps_memory_until_completion(test_env: TestEnv) {
+    let file = File::open(&test_env.dir.join("file"), NEW).await.unwrap();
     let writer = chunk_of(&[9; 4 * BLOCK]);
     {
         let mut write = pin!(file.write_range(writer.blocks(0..4 * BLOCK), 0));
-        assert!(begin(write.as_mut()).await.is_none(), "a write takes a while");
+        assert!(begin(write.as_mut()).await.is_none(), "write must not complete on its first poll");
     }
     assert!(writer.is_shared(), "the write keeps its memory until its completion");
-    // A write elsewhere is free to go on, and its memory comes back in the end.
+    // A write to another range can proceed, and the dropped write eventually releases its memory.
     file.write_range(writer.blocks(0..BLOCK), 1 << 20).await.unwrap();
     while writer.is_shared() {
         sleep(Duration::from_millis(1)).await;
@@ -190,8 +190,8 @@ pub async fn a_dropped_write_holds_its_memory_and_its_blocks(ground: Ground) {
     assert!(file.read(0, 4 * BLOCK).await.unwrap() == [9; 4 * BLOCK][..]);
 }
 
-pub async fn a_write_over_blocks_in_flight_is_refused(ground: Ground) {
-    let file = File::open(&ground.folder.join("file"), NEW).await.unwrap();
+pub async fn overlapping_write_panics(test_env: TestEnv) {
+    let file = File::open(&test_env.dir.join("file"), NEW).await.unwrap();
     let writer = chunk_of(&[9; 4 * BLOCK]);
     let overlaps = |first: usize, count: usize| {
         let (file, blocks) = (file.clone(), writer.blocks(0..count * BLOCK));
@@ -202,9 +202,9 @@ pub async fn a_write_over_blocks_in_flight_is_refused(ground: Ground) {
     };
     {
         let mut write = pin!(file.write_range(writer.blocks(0..2 * BLOCK), 40_960));
-        assert!(begin(write.as_mut()).await.is_none(), "a write takes a while");
+        assert!(begin(write.as_mut()).await.is_none(), "write must not complete on its first poll");
         assert!(overlaps(9, 2) && overlaps(11, 1) && overlaps(9, 4));
-        assert!(!overlaps(9, 1) && !overlaps(12, 1), "neighbours are free");
+        assert!(!overlaps(9, 1) && !overlaps(12, 1), "adjacent blocks must be writable");
     }
     assert!(overlaps(11, 1), "a dropped write is in flight until its completion");
     while writer.is_shared() {
@@ -213,9 +213,9 @@ pub async fn a_write_over_blocks_in_flight_is_refused(ground: Ground) {
     file.write_range(writer.blocks(0..4 * BLOCK), 40_960).await.unwrap();
 }
 
-pub async fn a_dropped_read_gives_its_memory_back(ground: Ground) {
+pub async fn dropped_read_releases_memory(test_env: TestEnv) {
     let bytes = pattern(BLOCK, 8);
-    let file = written(&ground.folder.join("file"), &bytes).await;
+    let file = written(&test_env.dir.join("file"), &bytes).await;
     for _ in 0..100 {
         {
             let mut read = pin!(file.read(0, BLOCK));
@@ -226,18 +226,18 @@ pub async fn a_dropped_read_gives_its_memory_back(ground: Ground) {
     file.close().await.unwrap();
 }
 
-pub async fn open_without_create_wants_an_existing_file(ground: Ground) {
-    let path = ground.folder.join("file");
+pub async fn open_without_create_requires_existing_file(test_env: TestEnv) {
+    let path = test_env.dir.join("file");
     assert_eq!(File::open(&path, READ).await.err().unwrap().kind(), io::ErrorKind::NotFound);
     drop(written(&path, b"x").await);
     File::open(&path, READ).await.unwrap();
-    // Create opens what is there, with its content.
+    // Opening an existing file with `create` keeps its content.
     let file = File::open(&path, NEW).await.unwrap();
     assert!(file.read(0, 1).await.unwrap() == b"x"[..]);
 }
 
-pub async fn a_closed_file_can_be_opened_again(ground: Ground) {
-    let path = ground.folder.join("file");
+pub async fn closed_file_can_be_reopened(test_env: TestEnv) {
+    let path = test_env.dir.join("file");
     for round in 0..50_u8 {
         let file = File::open(&path, NEW).await.unwrap();
         file.write_range(blocks_of(&[round; 10]), 0).await.unwrap();
@@ -248,8 +248,8 @@ pub async fn a_closed_file_can_be_opened_again(ground: Ground) {
     assert!(File::open(&path, READ).await.unwrap().read(0, 10).await.unwrap() == [49; 10][..]);
 }
 
-pub async fn names_are_listed_renamed_and_removed(ground: Ground) {
-    let folder = ground.folder.join("a").join("b");
+pub async fn entries_are_listed_renamed_and_removed(test_env: TestEnv) {
+    let folder = test_env.dir.join("a").join("b");
     fs::create_dir_all(&folder).await.unwrap();
     fs::create_dir_all(&folder).await.unwrap();
     for name in ["zz", "10", "9"] {
@@ -266,32 +266,32 @@ pub async fn names_are_listed_renamed_and_removed(ground: Ground) {
     assert_eq!(names(fs::list_dir(&folder).await.unwrap()), ["9", "c"]);
     assert!(fs::exists(&folder.join("9")).await.unwrap());
     assert!(!fs::exists(&folder.join("10")).await.unwrap());
-    fs::remove_dir_all(&ground.folder.join("a")).await.unwrap();
+    fs::remove_dir_all(&test_env.dir.join("a")).await.unwrap();
     assert!(!fs::exists(&folder).await.unwrap());
     assert_eq!(fs::list_dir(&folder).await.unwrap_err().kind(), io::ErrorKind::NotFound);
     assert_eq!(fs::remove_file(&folder.join("9")).await.unwrap_err().kind(), io::ErrorKind::NotFound);
 }
 
-pub async fn a_replaced_file_is_whole(ground: Ground) {
-    let path = ground.folder.join("checkpoint");
+pub async fn replace_file_replaces_whole_content(test_env: TestEnv) {
+    let path = test_env.dir.join("checkpoint");
     assert_eq!(fs::read_file(&path).await.unwrap_err().kind(), io::ErrorKind::NotFound);
     for len in [10_000, 3, 0] {
         let content = pattern(len, 9);
         fs::replace_file(&path, content.clone()).await.unwrap();
         assert!(fs::read_file(&path).await.unwrap() == content);
     }
-    let entries = fs::list_dir(&ground.folder).await.unwrap();
+    let entries = fs::list_dir(&test_env.dir).await.unwrap();
     assert_eq!(entries.len(), 1, "the temporary file is gone");
 }
 
-pub async fn a_folder_is_locked_once(ground: Ground) {
-    let lock = fs::lock(&ground.folder).await.unwrap();
-    assert_eq!(fs::lock(&ground.folder).await.err().unwrap().kind(), io::ErrorKind::WouldBlock);
+pub async fn directory_lock_is_exclusive(test_env: TestEnv) {
+    let lock = fs::lock(&test_env.dir).await.unwrap();
+    assert_eq!(fs::lock(&test_env.dir).await.err().unwrap().kind(), io::ErrorKind::WouldBlock);
     drop(lock);
-    // The lock is given back in the background.
-    let mut again = fs::lock(&ground.folder).await;
+    // The lock is released asynchronously.
+    let mut again = fs::lock(&test_env.dir).await;
     while again.is_err() {
         sleep(Duration::from_millis(1)).await;
-        again = fs::lock(&ground.folder).await;
+        again = fs::lock(&test_env.dir).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Claims on mailboxes, one-shot replies and signals, within a shard, between shards and from plain threads.
+//! Conformance cases for mailboxes, oneshot channels and signals: within a shard, between shards and from OS threads.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -10,16 +10,16 @@ use sakia_io::{
     Class, Closed, Reply, ShardSpec, Signal, TrySendError, mailbox, oneshot, sleep, spawn, timeout, yield_now,
 };
 
-use crate::ground::Ground;
+use crate::test_env::TestEnv;
 
-/// Lets all ready tasks of the shard run.
+/// Yields enough times for all ready tasks of the shard to run.
 async fn settle() {
     for _ in 0..10 {
         yield_now().await;
     }
 }
 
-pub async fn a_full_mailbox_refuses_and_makes_senders_wait(_ground: Ground) {
+pub async fn full_mailbox_applies_backpressure(_test_env: TestEnv) {
     let (sender, mut receiver) = mailbox(2);
     sender.try_send(0).unwrap();
     sender.try_send(1).unwrap();
@@ -36,10 +36,10 @@ pub async fn a_full_mailbox_refuses_and_makes_senders_wait(_ground: Ground) {
         })
         .collect();
     settle().await;
-    assert_eq!(sent.get(), 0, "they wait");
+    assert_eq!(sent.get(), 0, "senders must wait while the mailbox is full");
     assert_eq!(receiver.recv().await, Some(0));
     settle().await;
-    assert_eq!(sent.get(), 1, "room for one");
+    assert_eq!(sent.get(), 1, "one free slot admits one sender");
     assert_eq!(receiver.try_recv(), Some(1));
     assert_eq!(receiver.try_recv(), Some(2));
     settle().await;
@@ -52,7 +52,7 @@ pub async fn a_full_mailbox_refuses_and_makes_senders_wait(_ground: Ground) {
     assert_eq!(receiver.try_recv(), None);
 }
 
-pub async fn a_dropped_send_passes_its_turn_on(_ground: Ground) {
+pub async fn cancelled_send_wakes_next_sender(_test_env: TestEnv) {
     let (sender, mut receiver) = mailbox(1);
     sender.try_send(0).unwrap();
     let mut tasks: Vec<_> = (1..4)
@@ -63,13 +63,13 @@ pub async fn a_dropped_send_passes_its_turn_on(_ground: Ground) {
         .collect();
     yield_now().await;
     assert_eq!(receiver.recv().await, Some(0));
-    // The first one is woken and dropped before it runs.
+    // Drop the first sender after it has been woken but before it runs.
     drop(tasks.remove(0));
     assert_eq!(timeout(Duration::from_secs(10), receiver.recv()).await, Ok(Some(2)));
     assert_eq!(timeout(Duration::from_secs(10), receiver.recv()).await, Ok(Some(3)));
 }
 
-pub async fn a_mailbox_ends_after_its_last_sender(_ground: Ground) {
+pub async fn mailbox_closes_when_last_sender_drops(_test_env: TestEnv) {
     let (sender, mut receiver) = mailbox(8);
     let other = sender.clone();
     other.try_send('a').unwrap();
@@ -85,7 +85,7 @@ pub async fn a_mailbox_ends_after_its_last_sender(_ground: Ground) {
     ending.await;
 }
 
-pub async fn a_closed_mailbox_gives_values_back(_ground: Ground) {
+pub async fn send_to_closed_mailbox_returns_value(_test_env: TestEnv) {
     let (sender, receiver) = mailbox(1);
     sender.try_send(String::from("lost")).unwrap();
     let waiting = {
@@ -98,7 +98,7 @@ pub async fn a_closed_mailbox_gives_values_back(_ground: Ground) {
     assert_eq!(sender.try_send(String::from("c")), Err(TrySendError::Closed(String::from("c"))));
 }
 
-pub async fn many_values_come_in_order_at_once(_ground: Ground) {
+pub async fn recv_many_preserves_order(_test_env: TestEnv) {
     let (sender, mut receiver) = mailbox(100);
     let sending = spawn(Class::Foreground, async move {
         for value in 0..1000_u32 {
@@ -111,7 +111,7 @@ pub async fn many_values_come_in_order_at_once(_ground: Ground) {
     sending.await;
 }
 
-pub async fn a_oneshot_gives_its_value_or_none(_ground: Ground) {
+pub async fn oneshot_resolves_to_value_or_none(_test_env: TestEnv) {
     let (reply, answer) = oneshot();
     reply.send(5).unwrap();
     assert_eq!(answer.await, Some(5));
@@ -124,7 +124,7 @@ pub async fn a_oneshot_gives_its_value_or_none(_ground: Ground) {
     assert_eq!(reply.send(6), Err(6));
 }
 
-pub async fn a_signal_is_latched(_ground: Ground) {
+pub async fn signal_is_latched(_test_env: TestEnv) {
     let signal = Signal::new();
     signal.raise();
     signal.raise();
@@ -140,7 +140,7 @@ pub async fn a_signal_is_latched(_ground: Ground) {
     raising.await;
 }
 
-pub async fn shards_talk_by_mailbox_and_oneshot(ground: Ground) {
+pub async fn shards_communicate_via_mailbox_and_oneshot(test_env: TestEnv) {
     let (sender, mut receiver) = mailbox::<(u64, Reply<u64>)>(4);
     let spec = ShardSpec { name: "other".into(), cpu: None };
     let main = move || -> Pin<Box<dyn Future<Output = ()>>> {
@@ -150,7 +150,7 @@ pub async fn shards_talk_by_mailbox_and_oneshot(ground: Ground) {
             }
         })
     };
-    let _shard = ground.spawner.start(spec, Box::new(main)).unwrap();
+    let _shard = test_env.spawner.start(spec, Box::new(main)).unwrap();
     let tasks: Vec<_> = (0..16_u64)
         .map(|task| {
             let sender = sender.clone();
@@ -168,7 +168,7 @@ pub async fn shards_talk_by_mailbox_and_oneshot(ground: Ground) {
     }
 }
 
-pub async fn plain_threads_wake_a_shard(_ground: Ground) {
+pub async fn os_threads_wake_shard(_test_env: TestEnv) {
     let (sender, mut receiver) = mailbox::<u64>(16);
     let threads: Vec<_> = (0..3_u64)
         .map(|thread| {
@@ -188,7 +188,7 @@ pub async fn plain_threads_wake_a_shard(_ground: Ground) {
     let mut next = [0; 3];
     while let Some(message) = receiver.recv().await {
         let thread = usize::try_from(message / 1_000_000).unwrap();
-        assert_eq!(message % 1_000_000, next[thread], "in the order of their sending");
+        assert_eq!(message % 1_000_000, next[thread], "messages must arrive in send order");
         next[thread] += 1;
     }
     assert_eq!(next, [5000; 3]);

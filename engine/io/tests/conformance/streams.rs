@@ -1,4 +1,4 @@
-//! Claims on TCP.
+//! Conformance cases for TCP listeners and streams.
 
 use std::cell::Cell;
 use std::io;
@@ -10,14 +10,14 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use sakia_io::{Class, Listener, Stream, sleep, spawn, timeout, yield_now};
 
-use crate::ground::Ground;
+use crate::test_env::TestEnv;
 
 async fn receive_exactly(stream: &Stream, len: usize) -> BytesMut {
     let mut buffer = BytesMut::with_capacity(len);
     while buffer.len() < len {
         let (received, more) = stream.recv(buffer).await;
         buffer = more;
-        assert!(received.unwrap() > 0, "the peer goes on");
+        assert!(received.unwrap() > 0, "unexpected EOF");
     }
     buffer
 }
@@ -44,9 +44,9 @@ async fn echo(stream: Stream) {
     }
 }
 
-/// A listener, and a connection to it from both sides.
-async fn pair(ground: &Ground) -> (Listener, Stream, Stream) {
-    let listener = Listener::bind(ground.address).unwrap();
+/// Returns a listener and the client and server ends of a connection to it.
+async fn pair(test_env: &TestEnv) -> (Listener, Stream, Stream) {
+    let listener = Listener::bind(test_env.address).unwrap();
     let address = listener.local_addr();
     let connect =
         spawn(
@@ -61,8 +61,8 @@ fn bytes_of(len: usize, seed: usize) -> Bytes {
     (0..len).map(|at| u8::try_from((at * 31 + at / 251 + seed) % 256).unwrap()).collect::<Vec<_>>().into()
 }
 
-pub async fn an_echo_returns_every_byte(ground: Ground) {
-    let (listener, client, server) = pair(&ground).await;
+pub async fn echo_returns_every_byte(test_env: TestEnv) {
+    let (listener, client, server) = pair(&test_env).await;
     assert_ne!(listener.local_addr().port(), 0);
     assert_eq!(client.peer(), listener.local_addr());
     spawn(Class::Foreground, echo(server)).detach();
@@ -78,8 +78,8 @@ pub async fn an_echo_returns_every_byte(ground: Ground) {
     sending.await;
 }
 
-pub async fn many_connections_echo_at_once(ground: Ground) {
-    let listener = Listener::bind(ground.address).unwrap();
+pub async fn many_connections_echo_at_once(test_env: TestEnv) {
+    let listener = Listener::bind(test_env.address).unwrap();
     let address = listener.local_addr();
     let accepting = spawn(Class::Foreground, async move {
         loop {
@@ -104,20 +104,20 @@ pub async fn many_connections_echo_at_once(ground: Ground) {
     accepting.cancel().await;
 }
 
-pub async fn a_name_is_resolved(ground: Ground) {
-    let listener = Listener::bind(ground.address).unwrap();
+pub async fn connect_resolves_host_name(test_env: TestEnv) {
+    let listener = Listener::bind(test_env.address).unwrap();
     let port = listener.local_addr().port();
-    let connecting = spawn(Class::Foreground, Stream::connect(ground.host, port));
+    let connecting = spawn(Class::Foreground, Stream::connect(test_env.host, port));
     let (server, _) = listener.accept().await.unwrap();
     let client = connecting.await.unwrap();
     client.send(Bytes::from_static(b"by name")).await.unwrap();
     assert!(receive_exactly(&server, 7).await == b"by name"[..]);
-    // Given up while the name is asked for.
-    assert!(timeout(Duration::ZERO, Stream::connect(ground.host, port)).await.is_err());
+    // Cancel a connect during name resolution.
+    assert!(timeout(Duration::ZERO, Stream::connect(test_env.host, port)).await.is_err());
 }
 
-pub async fn two_listeners_share_an_address(ground: Ground) {
-    let first = Listener::bind(ground.address).unwrap();
+pub async fn two_listeners_share_an_address(test_env: TestEnv) {
+    let first = Listener::bind(test_env.address).unwrap();
     let address = first.local_addr();
     let second = Listener::bind(address).unwrap();
     let accepted = Rc::new(Cell::new(0));
@@ -143,19 +143,19 @@ pub async fn two_listeners_share_an_address(ground: Ground) {
     drop(accepting);
 }
 
-pub async fn a_half_closed_stream_still_receives(ground: Ground) {
-    let (_listener, client, server) = pair(&ground).await;
+pub async fn half_closed_stream_still_receives(test_env: TestEnv) {
+    let (_listener, client, server) = pair(&test_env).await;
     client.send(Bytes::from_static(b"question")).await.unwrap();
     client.shutdown().await.unwrap();
     assert!(receive_to_end(&server).await == b"question"[..]);
     server.send(Bytes::from_static(b"answer")).await.unwrap();
     drop(server);
     assert!(receive_to_end(&client).await == b"answer"[..]);
-    assert!(client.send(Bytes::from_static(b"x")).await.is_err(), "a closed side sends nothing");
+    assert!(client.send(Bytes::from_static(b"x")).await.is_err(), "send must fail after shutdown");
 }
 
-pub async fn parts_are_sent_in_order_and_whole(ground: Ground) {
-    let (_listener, client, server) = pair(&ground).await;
+pub async fn vectored_send_preserves_order(test_env: TestEnv) {
+    let (_listener, client, server) = pair(&test_env).await;
     let parts: Vec<Bytes> = (0..3000).map(|part| bytes_of([0, 1, 700, 3000][part % 4], part)).collect();
     let expected = parts.concat();
     let sending = spawn(Class::Foreground, async move {
@@ -169,8 +169,8 @@ pub async fn parts_are_sent_in_order_and_whole(ground: Ground) {
     assert!(received == expected[..]);
 }
 
-pub async fn a_dropped_stream_is_closed_for_its_peer(ground: Ground) {
-    let (_listener, client, server) = pair(&ground).await;
+pub async fn dropping_last_clone_closes_stream(test_env: TestEnv) {
+    let (_listener, client, server) = pair(&test_env).await;
     let clone = client.clone();
     drop(client);
     clone.send(Bytes::from_static(b"still open")).await.unwrap();
@@ -178,11 +178,11 @@ pub async fn a_dropped_stream_is_closed_for_its_peer(ground: Ground) {
     assert!(receive_to_end(&server).await == b"still open"[..]);
 }
 
-pub async fn a_connect_to_nobody_is_refused(ground: Ground) {
-    let listener = Listener::bind(ground.address).unwrap();
+pub async fn connect_fails_without_listener(test_env: TestEnv) {
+    let listener = Listener::bind(test_env.address).unwrap();
     let address = listener.local_addr();
     drop(listener);
-    // The close of the listener is under way; until its end a connection may still come about, or be reset.
+    // The listener closes asynchronously. Until then, a connect may still succeed or be reset.
     loop {
         match Stream::connect(&address.ip().to_string(), address.port()).await {
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => break,
@@ -192,8 +192,8 @@ pub async fn a_connect_to_nobody_is_refused(ground: Ground) {
     assert!(Stream::connect("no-such-name.invalid", 1).await.is_err());
 }
 
-pub async fn a_dropped_receive_ends_and_frees_its_stream(ground: Ground) {
-    let (_listener, client, server) = pair(&ground).await;
+pub async fn cancelled_receive_releases_stream(test_env: TestEnv) {
+    let (_listener, client, server) = pair(&test_env).await;
     let reader = client.clone();
     let reading = spawn(Class::Foreground, async move {
         let _never = reader.recv(BytesMut::with_capacity(100)).await;
@@ -202,12 +202,12 @@ pub async fn a_dropped_receive_ends_and_frees_its_stream(ground: Ground) {
     yield_now().await;
     drop(reading);
     drop(client);
-    // The receive in flight held the connection open; its end closes it.
+    // The in-flight receive kept the socket open, so its cancellation must close it.
     assert!(receive_to_end(&server).await.is_empty());
 }
 
-pub async fn a_dropped_accept_loses_no_connection(ground: Ground) {
-    let listener = Listener::bind(ground.address).unwrap();
+pub async fn accept_is_cancel_safe(test_env: TestEnv) {
+    let listener = Listener::bind(test_env.address).unwrap();
     let address = listener.local_addr();
     for round in 0..20_u8 {
         assert!(timeout(Duration::from_micros(100), listener.accept()).await.is_err());
@@ -216,7 +216,7 @@ pub async fn a_dropped_accept_loses_no_connection(ground: Ground) {
             stream.send(Bytes::from(vec![round])).await.unwrap();
             receive_to_end(&stream).await
         });
-        // Sometimes the connection comes while nobody waits.
+        // In some rounds, the connection arrives while no task is waiting in `accept`.
         sleep(Duration::from_millis(u64::from(round % 3))).await;
         let (server, _) = listener.accept().await.unwrap();
         assert!(receive_exactly(&server, 1).await == [round][..]);
@@ -225,21 +225,21 @@ pub async fn a_dropped_accept_loses_no_connection(ground: Ground) {
     }
 }
 
-pub async fn a_receive_can_time_out(ground: Ground) {
-    let (_listener, client, server) = pair(&ground).await;
+pub async fn receive_can_time_out(test_env: TestEnv) {
+    let (_listener, client, server) = pair(&test_env).await;
     let received = timeout(Duration::from_millis(5), server.recv(BytesMut::with_capacity(10))).await;
     assert!(received.is_err());
-    // What comes after the cancellation goes to the next receive.
+    // Data that arrives after the cancellation goes to the next receive.
     client.send(Bytes::from_static(b"late")).await.unwrap();
     assert!(receive_exactly(&server, 4).await == b"late"[..]);
 }
 
-pub async fn a_second_send_is_refused_while_one_is_in_flight(ground: Ground) {
-    let (_listener, client, server) = pair(&ground).await;
+pub async fn concurrent_send_is_rejected(test_env: TestEnv) {
+    let (_listener, client, server) = pair(&test_env).await;
     let large = bytes_of(32 << 20, 3);
     let mut first = pin!(client.send(large.clone()));
     let begun = std::future::poll_fn(|cx| Poll::Ready(first.as_mut().poll(cx).is_pending())).await;
-    assert!(begun, "nobody receives yet");
+    assert!(begun, "send must stay pending while the peer is not reading");
     let second = client.send(Bytes::from_static(b"x")).await.unwrap_err();
     assert_eq!(second.kind(), io::ErrorKind::ResourceBusy);
     let receiving = spawn(Class::Foreground, async move { receive_exactly(&server, 32 << 20).await });

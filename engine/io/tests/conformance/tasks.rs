@@ -1,4 +1,4 @@
-//! Claims on tasks, time and chance.
+//! Conformance cases for tasks, timers and randomness.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -11,9 +11,9 @@ use sakia_io::{
     sleep_until, spawn, timeout, wall_clock_ms, yield_now,
 };
 
-use crate::ground::Ground;
+use crate::test_env::TestEnv;
 
-pub async fn tasks_run_in_the_order_they_were_spawned(_ground: Ground) {
+pub async fn tasks_run_in_the_order_they_were_spawned(_test_env: TestEnv) {
     let order = Rc::new(RefCell::new(Vec::new()));
     let tasks: Vec<_> = (0..10)
         .map(|number| {
@@ -34,7 +34,7 @@ pub async fn tasks_run_in_the_order_they_were_spawned(_ground: Ground) {
     assert_eq!(*order.borrow(), (0..20).collect::<Vec<_>>());
 }
 
-pub async fn tasks_that_give_way_go_on_one_at_a_time_behind_the_others(_ground: Ground) {
+pub async fn yield_to_io_resumes_one_task_per_tick(_test_env: TestEnv) {
     let order = Rc::new(RefCell::new(String::new()));
     let bulk = |name: char| {
         let order = Rc::clone(&order);
@@ -42,7 +42,7 @@ pub async fn tasks_that_give_way_go_on_one_at_a_time_behind_the_others(_ground: 
             for _ in 0..2 {
                 give_way().await;
                 order.borrow_mut().push(name);
-                // Other work that comes up during a step.
+                // Simulate other work that becomes ready during a step.
                 let order = Rc::clone(&order);
                 spawn(Class::Foreground, async move { order.borrow_mut().push('.') }).detach();
             }
@@ -57,7 +57,7 @@ pub async fn tasks_that_give_way_go_on_one_at_a_time_behind_the_others(_ground: 
     assert_eq!(*order.borrow(), "a.b.c.a.b.c.");
 }
 
-pub async fn background_tasks_get_their_share(_ground: Ground) {
+pub async fn background_tasks_get_their_share(_test_env: TestEnv) {
     let background = Rc::new(Cell::new(0_u32));
     let counter = Rc::clone(&background);
     let busy = spawn(Class::Background, async move {
@@ -70,11 +70,11 @@ pub async fn background_tasks_get_their_share(_ground: Ground) {
         yield_now().await;
     }
     let share = background.get();
-    assert!((50..=200).contains(&share), "{share} background runs beside 800 of the foreground");
+    assert!((50..=200).contains(&share), "background task ran {share} times during 800 foreground polls");
     drop(busy);
 }
 
-pub async fn a_dropped_task_is_cancelled(_ground: Ground) {
+pub async fn dropped_task_is_cancelled(_test_env: TestEnv) {
     let kept = Rc::new(());
     let held = Rc::clone(&kept);
     let task = spawn(Class::Foreground, async move {
@@ -84,7 +84,7 @@ pub async fn a_dropped_task_is_cancelled(_ground: Ground) {
     yield_now().await;
     drop(task);
     yield_now().await;
-    assert_eq!(Rc::strong_count(&kept), 1, "its future is dropped");
+    assert_eq!(Rc::strong_count(&kept), 1, "the task's future must be dropped");
     let never = spawn(Class::Foreground, sleep(Duration::from_secs(3600)));
     assert_eq!(never.cancel().await, None);
     let done = spawn(Class::Foreground, async { 7 });
@@ -93,7 +93,7 @@ pub async fn a_dropped_task_is_cancelled(_ground: Ground) {
     assert_eq!(done.cancel().await, Some(7));
 }
 
-pub async fn a_detached_task_runs_on(_ground: Ground) {
+pub async fn detached_task_keeps_running(_test_env: TestEnv) {
     assert!(in_shard());
     let signal = Signal::new();
     let raised = signal.clone();
@@ -105,7 +105,7 @@ pub async fn a_detached_task_runs_on(_ground: Ground) {
     signal.wait().await;
 }
 
-pub async fn sleeps_end_in_order_of_their_deadlines(_ground: Ground) {
+pub async fn sleeps_end_in_order_of_their_deadlines(_test_env: TestEnv) {
     let begun = now();
     let order = Rc::new(RefCell::new(Vec::new()));
     let tasks: Vec<_> = [30, 10, 20, 0]
@@ -113,7 +113,7 @@ pub async fn sleeps_end_in_order_of_their_deadlines(_ground: Ground) {
             let order = Rc::clone(&order);
             spawn(Class::Foreground, async move {
                 sleep_until(begun + Duration::from_millis(millis)).await;
-                assert!(now() - begun >= Duration::from_millis(millis), "not before its time");
+                assert!(now() - begun >= Duration::from_millis(millis), "sleep completed early");
                 order.borrow_mut().push(millis);
             })
         })
@@ -126,7 +126,7 @@ pub async fn sleeps_end_in_order_of_their_deadlines(_ground: Ground) {
     assert!(wall_clock_ms() > 1_000_000_000_000);
 }
 
-pub async fn a_dropped_sleep_leaves_no_timer(_ground: Ground) {
+pub async fn dropped_sleep_removes_timer(_test_env: TestEnv) {
     for _ in 0..1000 {
         let mut long = Box::pin(sleep(Duration::from_secs(3600)));
         assert!(timeout(Duration::ZERO, &mut long).await.is_err());
@@ -137,7 +137,7 @@ pub async fn a_dropped_sleep_leaves_no_timer(_ground: Ground) {
     assert!(now() - begun < Duration::from_secs(30));
 }
 
-pub async fn a_timeout_cancels_and_a_ready_future_wins(_ground: Ground) {
+pub async fn timeout_cancels_future_unless_ready(_test_env: TestEnv) {
     let kept = Rc::new(());
     let held = Rc::clone(&kept);
     let late = timeout(Duration::from_millis(3), async move {
@@ -150,11 +150,11 @@ pub async fn a_timeout_cancels_and_a_ready_future_wins(_ground: Ground) {
     assert_eq!(timeout(Duration::from_secs(3600), async { 6 }).await, Ok(6));
 }
 
-pub async fn time_goes_on_beside_a_busy_task(_ground: Ground) {
+pub async fn busy_task_does_not_starve_timers(_test_env: TestEnv) {
     let busy = spawn(Class::Foreground, async {
         loop {
             yield_now().await;
-            // The simulator's clock stands still while tasks are ready.
+            // Sleep as well as yield, so that the simulated clock advances.
             sleep(Duration::from_nanos(1)).await;
         }
     });
@@ -164,7 +164,7 @@ pub async fn time_goes_on_beside_a_busy_task(_ground: Ground) {
     drop(busy);
 }
 
-pub async fn blocking_calls_return_their_result(_ground: Ground) {
+pub async fn blocking_calls_return_their_result(_test_env: TestEnv) {
     let tasks: Vec<_> = (0..20_u64).map(|number| spawn(Class::Foreground, blocking(move || number * number))).collect();
     let mut sum = 0;
     for task in tasks {
@@ -181,14 +181,14 @@ pub async fn blocking_calls_return_their_result(_ground: Ground) {
     }
 }
 
-pub async fn random_bytes_differ(_ground: Ground) {
+pub async fn random_bytes_differ(_test_env: TestEnv) {
     let mut bytes = [0; 2000];
     fill_random(&mut bytes);
     assert!(bytes.chunks(50).all(|part| part.iter().any(|byte| *byte != part[0])));
     assert_ne!(random_u64(), random_u64());
 }
 
-pub async fn tasks_are_dropped_when_their_shard_ends(ground: Ground) {
+pub async fn tasks_are_dropped_when_their_shard_ends(test_env: TestEnv) {
     struct SaysGoodbye(Option<sakia_io::Reply<&'static str>>);
     impl Drop for SaysGoodbye {
         fn drop(&mut self) {
@@ -209,6 +209,6 @@ pub async fn tasks_are_dropped_when_their_shard_ends(ground: Ground) {
             yield_now().await;
         })
     };
-    let _shard = ground.spawner.start(spec, Box::new(main)).unwrap();
+    let _shard = test_env.spawner.start(spec, Box::new(main)).unwrap();
     assert_eq!(answer.await, Some("goodbye"));
 }

@@ -1,4 +1,5 @@
-//! The same through the clients of Google's and Azure's stores, whose answers are sorted by us and not by the library.
+//! The faulty-server tests for the GCS and Azure clients, whose responses Sakia classifies itself instead of relying on
+//! the client library.
 
 use bytes::Bytes;
 use sakia_remote::key::ObjectKey;
@@ -21,14 +22,14 @@ fn open(stand_in: &StandIn, bucket: &str) -> ThreadedStore {
     .expect("threads start")
 }
 
-/// What a get of `2..6` gives for one canned answer, from either store.
+/// Returns the result of a GET of `2..6` for one canned response, and checks that both clients agree.
 fn get(canned: &str) -> Result<Bytes, StoreError> {
     let [google, azure] = ["gs://bucket", "az://account/container"].map(|bucket| {
         let stand_in = StandIn::new(vec![canned.to_owned()]);
         let store = open(&stand_in, bucket);
         let result = wait(store.get(&ObjectKey::new("p/a"), 2..6));
         assert_eq!(store.counters().counts().attempts(Verb::Get), 1, "one call is one attempt");
-        assert_eq!(stand_in.asked().len(), 1, "the library does not retry by itself");
+        assert_eq!(stand_in.asked().len(), 1, "the client library must not retry");
         result
     });
     assert_eq!(google, azure, "{canned}");
@@ -36,7 +37,7 @@ fn get(canned: &str) -> Result<Bytes, StoreError> {
 }
 
 #[test]
-fn only_the_asked_range_is_taken() {
+fn only_requested_range_is_accepted() {
     let part =
         |range: &str, body: &str| get(&answer("206 P", &format!("{FACTS}content-range: bytes {range}\r\n"), body));
     assert_eq!(part("2-5/10", "2345"), Ok(Bytes::from_static(b"2345")));
@@ -50,7 +51,7 @@ fn only_the_asked_range_is_taken() {
 }
 
 #[test]
-fn errors_are_told_apart_and_come_with_their_remedy() {
+fn errors_are_classified_and_include_remedy() {
     let told = |status: &str, code: &str| get(&error(status, "", code)).expect_err("not a success");
     assert_eq!(told("404 N", "NoSuchKey"), StoreError::Missing);
     for (status, code, expected, part) in [
@@ -62,11 +63,11 @@ fn errors_are_told_apart_and_come_with_their_remedy() {
         let error = told(status, code);
         assert!(format!("{error:?}").starts_with(expected) && error.to_string().contains(part), "{code}: {error}");
     }
-    assert!(matches!(get(""), Err(StoreError::Unknown { .. })), "no answer at all");
+    assert!(matches!(get(""), Err(StoreError::Unknown { .. })), "no response");
 }
 
 #[test]
-fn a_name_that_is_taken_is_told_by_either_store_in_its_own_way() {
+fn provider_specific_precondition_failures_map_to_exists() {
     for (bucket, canned, condition) in [
         ("gs://bucket", error("412 P", "", "PreconditionFailed"), "x-goog-if-generation-match: 0"),
         ("az://account/container", error("409 C", "", "BlobAlreadyExists"), "if-none-match: *"),
@@ -81,7 +82,7 @@ fn a_name_that_is_taken_is_told_by_either_store_in_its_own_way() {
 }
 
 #[test]
-fn a_page_without_names_is_not_taken_for_the_end_of_googles_listing() {
+fn empty_page_does_not_end_gcs_listing() {
     let stand_in = StandIn::new(pages_of_deleted_names());
     finds_what_follows_deleted_names(&stand_in, &open(&stand_in, "gs://bucket"));
 }

@@ -1,5 +1,7 @@
-//! Who signs where no keys were given: a container's, an instance's or a web identity's service is asked, as the environment says. Each case
-//! reads an object in a process of its own, this test binary again, since an environment belongs to a process.
+//! Tests of the AWS credential chain when no static credentials are configured: container, instance metadata and web
+//! identity providers.
+//!
+//! Environment variables are per process, so each case re-executes this test binary to read an object.
 
 use std::process::Command;
 
@@ -11,21 +13,21 @@ use sakia_remote::url::StorageUrl;
 
 use super::{StandIn, answer, error, wait};
 
-/// Where the store is: only a process that is to read has it.
+/// The variable that holds the store's endpoint. It is set only in the child process.
 const STORE: &str = "SAKIA_TEST_STORE";
 const CLOSE: &str = "connection: close\r\n";
 const ENDS: &str = "2099-01-01T00:00:00Z";
 
-/// Reads an object, if this process is to. Whether it was.
+/// In the child process, reads an object and returns `true`. In the parent, returns `false`.
 fn has_read() -> bool {
     has_read_after(0)
 }
 
-/// The same, after so many attempts that fail.
+/// Like `read_if_child`, but first expects `failures` reads to fail.
 fn has_read_after(failures: usize) -> bool {
     let Ok(at) = std::env::var(STORE) else { return false };
     let url = StorageUrl::parse(&format!("s3://bucket/p?endpoint={at}")).expect("valid");
-    let StorageUrl::S3(url) = url else { panic!("{at} is no store of S3") };
+    let StorageUrl::S3(url) = url else { panic!("{at} is not an S3 endpoint") };
     let store = s3::open(&S3Settings::new(url, None::<S3Credentials>)).expect("threads start");
     let read = || wait(store.get(&ObjectKey::new("p/a"), 2..6));
     for _ in 0..failures {
@@ -35,8 +37,9 @@ fn has_read_after(failures: usize) -> bool {
     true
 }
 
-/// Has a process run `test` and read with these variables alone, in which `@` is where the stand-in is. `answers` are those of whoever gives
-/// keys. Gives what was asked, in order.
+/// Runs `test` in a child process with only `variables` set, and returns the requests that the mock server received.
+///
+/// `@` in a value is replaced by the mock server's URL. `responses` are served before the object itself.
 fn asked_by(test: &str, answers: &[String], variables: &[(&str, &str)]) -> Vec<String> {
     let object = answer("206 P", &format!("{CLOSE}content-range: bytes 2-5/10\r\n"), "2345");
     let stand_in = StandIn::new([answers, &[object]].concat());
@@ -61,36 +64,36 @@ fn assert_signed(request: &str, who: &str) {
 }
 
 #[test]
-fn a_container_gives_keys() {
+fn uses_container_credentials() {
     if has_read() {
         return;
     }
     let variables =
         [("AWS_CONTAINER_CREDENTIALS_FULL_URI", "@/keys"), ("AWS_CONTAINER_AUTHORIZATION_TOKEN", "of-the-pod")];
-    let asked = asked_by("a_container_gives_keys", &[keys_of("container")], &variables);
+    let asked = asked_by("uses_container_credentials", &[keys_of("container")], &variables);
     assert!(asked[0].starts_with("get /keys ") && asked[0].contains("authorization: of-the-pod"), "{}", asked[0]);
     assert_signed(&asked[1], "container");
 }
 
 #[test]
-fn an_instance_gives_keys() {
+fn uses_instance_metadata_credentials() {
     if has_read() {
         return;
     }
     let session = answer("200 OK", &format!("{CLOSE}x-aws-ec2-metadata-token-ttl-seconds: 21600\r\n"), "a-session");
     let answers = [session, answer("200 OK", CLOSE, "broker"), keys_of("instance")];
-    let asked = asked_by("an_instance_gives_keys", &answers, &[("AWS_EC2_METADATA_SERVICE_ENDPOINT", "@")]);
+    let asked = asked_by("uses_instance_metadata_credentials", &answers, &[("AWS_EC2_METADATA_SERVICE_ENDPOINT", "@")]);
     assert!(asked[2].starts_with("get /latest/meta-data/iam/security-credentials/broker "), "{}", asked[2]);
     assert_signed(&asked[3], "instance");
 }
 
 #[test]
-fn a_web_identity_gives_keys() {
+fn uses_web_identity_credentials() {
     if has_read() {
         return;
     }
     let token = concat!(env!("CARGO_TARGET_TMPDIR"), "/web-identity");
-    std::fs::write(token, "who-this-is").expect("a writable folder");
+    std::fs::write(token, "who-this-is").expect("a writable directory");
     let keys = "<AccessKeyId>web</AccessKeyId><SecretAccessKey>secret</SecretAccessKey><SessionToken>token-of-web</SessionToken>";
     let given = format!(
         "<AssumeRoleWithWebIdentityResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\"><AssumeRoleWithWebIdentityResult>\
@@ -102,36 +105,36 @@ fn a_web_identity_gives_keys() {
         ("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/broker"),
         ("AWS_ENDPOINT_URL_STS", "@"),
     ];
-    let asked = asked_by("a_web_identity_gives_keys", &[answer("200 OK", CLOSE, &given)], &variables);
+    let asked = asked_by("uses_web_identity_credentials", &[answer("200 OK", CLOSE, &given)], &variables);
     assert!(asked[0].starts_with("post / "), "{}", asked[0]);
     assert_signed(&asked[1], "web");
 }
 
-/// Case s3-2. They were to hold for many years; the second answer is that to a session which was revoked.
+/// The credentials are far from expiry. `AccessDenied` is what S3 returns for a revoked session.
 #[test]
-fn keys_that_the_store_refuses_are_looked_up_again_at_once() {
+fn rejected_credentials_are_refreshed_immediately() {
     if has_read_after(1) {
         return;
     }
     for refused in [error("400 B", CLOSE, "ExpiredToken"), error("403 F", CLOSE, "AccessDenied")] {
         let answers = [keys_of("first"), refused, keys_of("second")];
         let variables = [("AWS_CONTAINER_CREDENTIALS_FULL_URI", "@/keys")];
-        let asked = asked_by("keys_that_the_store_refuses_are_looked_up_again_at_once", &answers, &variables);
+        let asked = asked_by("rejected_credentials_are_refreshed_immediately", &answers, &variables);
         assert_eq!(asked.len(), 4, "{asked:?}");
         assert_signed(&asked[1], "first");
         assert_signed(&asked[3], "second");
     }
 }
 
-/// Case s3-2. The store may have been wrong, and those who give keys are not asked with every request.
+/// The rejection may be spurious, and the credential provider must not be queried for every request.
 #[test]
-fn refused_keys_are_used_on_where_nobody_gives_others() {
+fn rejected_credentials_are_kept_if_refresh_fails() {
     if has_read_after(2) {
         return;
     }
     let answers = [keys_of("first"), error("400 B", CLOSE, "ExpiredToken"), answer("404 N", CLOSE, "")];
     let variables = [("AWS_CONTAINER_CREDENTIALS_FULL_URI", "@/keys")];
-    let asked = asked_by("refused_keys_are_used_on_where_nobody_gives_others", &answers, &variables);
+    let asked = asked_by("rejected_credentials_are_kept_if_refresh_fails", &answers, &variables);
     assert_eq!(asked.len(), 4, "{asked:?}");
     assert!(asked[2].starts_with("get /keys "), "{}", asked[2]);
     assert_signed(&asked[3], "first");

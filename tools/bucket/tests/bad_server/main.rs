@@ -1,6 +1,7 @@
-//! The broker's S3 store against a server that answers wrongly, as stores and proxies in the field did.
+//! Tests the S3 client against a server that misbehaves in ways that real stores and proxies have.
 //!
-//! A stand-in takes one request per connection and writes canned bytes; what it was asked is kept. In `identities` it also gives keys.
+//! The mock server reads one request per connection, records it and writes a canned response. In `identities`, it also
+//! acts as the credential provider.
 
 mod cloud;
 mod identities;
@@ -25,7 +26,8 @@ struct StandIn {
 }
 
 impl StandIn {
-    /// Answers request number n with answer number n, then closes the connection; the last answer repeats.
+    /// Starts a server that sends the nth response to the nth request and then closes the connection. The last response
+    /// repeats.
     fn new(answers: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound");
@@ -36,7 +38,7 @@ impl StandIn {
                 let Ok(mut stream) = stream else { return };
                 let Some(request) = read_request(&mut stream) else { continue };
                 seen.lock().expect("not poisoned").push(request);
-                let answer = answers.get(number).or(answers.last()).expect("an answer");
+                let answer = answers.get(number).or(answers.last()).expect("at least one response is configured");
                 let _ = stream.write_all(answer.as_bytes());
             }
         });
@@ -91,7 +93,7 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
 }
 
-/// What a get of `2..6` gives for one canned answer.
+/// Returns the result of a GET of `2..6` for one canned response.
 fn get(canned: String) -> Result<Bytes, StoreError> {
     let stand_in = StandIn::new(vec![canned]);
     wait(stand_in.store().get(&ObjectKey::new("p/a"), 2..6))
@@ -106,13 +108,17 @@ fn is_bad_reply(result: &Result<Bytes, StoreError>) -> bool {
 }
 
 #[test]
-fn the_asked_range_and_a_whole_object_both_give_the_asked_bytes() {
+fn partial_and_full_responses_both_yield_requested_range() {
     assert_eq!(get(answer("206 P", "content-range: bytes 2-5/10\r\n", "2345")), Ok(Bytes::from_static(b"2345")));
-    assert_eq!(get(answer("200 OK", "", BODY)), Ok(Bytes::from_static(b"2345")), "cut at the right place");
+    assert_eq!(
+        get(answer("200 OK", "", BODY)),
+        Ok(Bytes::from_static(b"2345")),
+        "a full response is sliced to the range"
+    );
 }
 
 #[test]
-fn another_range_or_fewer_bytes_are_refused() {
+fn wrong_range_or_short_body_is_rejected() {
     let shifted = get(answer("206 P", "content-range: bytes 3-6/10\r\n", "3456"));
     assert!(is_bad_reply(&shifted), "{shifted:?}");
     let half = get(answer("206 P", "content-range: bytes 2-3/10\r\n", "23"));
@@ -124,7 +130,7 @@ fn another_range_or_fewer_bytes_are_refused() {
 }
 
 #[test]
-fn a_body_that_breaks_off_is_never_taken_as_whole() {
+fn truncated_body_is_rejected() {
     let torn = "HTTP/1.1 206 P\r\ncontent-range: bytes 2-5/10\r\ncontent-length: 4\r\n\r\n23".to_owned();
     let result = get(torn);
     assert!(is_bad_reply(&result), "{result:?}");
@@ -134,7 +140,7 @@ fn a_body_that_breaks_off_is_never_taken_as_whole() {
 }
 
 #[test]
-fn a_range_beyond_the_object_tells_its_length() {
+fn out_of_range_error_reports_object_length() {
     let result = get(error("416 R", "content-range: bytes */3\r\n", "InvalidRange"));
     assert_eq!(result, Err(StoreError::OutOfRange { asked: 6, length: Some(3) }));
     let result = get(answer("206 P", "content-range: bytes 2-3/4\r\n", "23"));
@@ -142,7 +148,7 @@ fn a_range_beyond_the_object_tells_its_length() {
 }
 
 #[test]
-fn each_answer_to_a_put_is_told_apart() {
+fn put_responses_are_classified() {
     let cases = [
         (error("409 C", "", "ConditionalRequestConflict"), "Conflict"),
         (error("412 P", "", "PreconditionFailed"), "Exists"),
@@ -170,12 +176,12 @@ fn one_call_is_one_attempt() {
     for _ in 0..5 {
         assert!(matches!(wait(store.put(put())), Err(StoreError::Retry { .. })));
     }
-    assert_eq!(stand_in.asked().len(), 5, "the client library does not retry by itself");
+    assert_eq!(stand_in.asked().len(), 5, "the client library must not retry");
     assert_eq!(store.counters().counts().of(Verb::Put, StatusClass::ServerError), 5);
 }
 
 #[test]
-fn a_create_is_conditional_unsigned_in_its_payload_and_without_a_trailing_checksum() {
+fn create_only_put_is_conditional_with_unsigned_payload_and_no_trailer() {
     let stand_in = StandIn::new(vec![answer("200 OK", "etag: \"x\"\r\n", "")]);
     wait(stand_in.store().put(put())).expect("created");
     let asked = stand_in.asked().remove(0);
@@ -186,7 +192,7 @@ fn a_create_is_conditional_unsigned_in_its_payload_and_without_a_trailing_checks
 }
 
 #[test]
-fn a_store_that_refuses_a_list_of_names_is_asked_to_delete_each() {
+fn rejected_bulk_delete_falls_back_to_single_deletes() {
     let delete = |store: &ThreadedStore| wait(store.delete(["p/a", "p/b"].map(ObjectKey::new).to_vec()));
     let refused = error("400 B", "connection: close\r\n", "MissingContentMD5");
     let stand_in = StandIn::new(vec![refused, answer("204 N", "connection: close\r\n", "")]);
@@ -196,15 +202,15 @@ fn a_store_that_refuses_a_list_of_names_is_asked_to_delete_each() {
     }
     let asked = stand_in.asked();
     let verbs: Vec<_> = asked.iter().map(|head| head.split(' ').next().expect("a verb")).collect();
-    assert_eq!(verbs, ["post", "delete", "delete", "delete", "delete"], "it is remembered");
+    assert_eq!(verbs, ["post", "delete", "delete", "delete", "delete"], "the fallback must be remembered");
     assert_eq!(store.counters().counts().attempts(Verb::Delete), 5);
     let stand_in = StandIn::new(vec![error("403 F", "connection: close\r\n", "AccessDenied")]);
     assert!(matches!(delete(&stand_in.store()), Err(StoreError::Refused { .. })));
-    assert_eq!(stand_in.asked().len(), 1, "a lack of rights is another thing");
+    assert_eq!(stand_in.asked().len(), 1, "access denied must not trigger the fallback");
 }
 
 #[test]
-fn one_of_many_deletions_that_fails_is_sent_again_and_a_store_that_refuses_all_is_given_lists_as_before() {
+fn single_delete_is_retried_and_failed_fallback_is_not_remembered() {
     let ask = |answers: Vec<String>, calls: usize| {
         let stand_in = StandIn::new(answers);
         let store = stand_in.store();
@@ -223,19 +229,19 @@ fn one_of_many_deletions_that_fails_is_sent_again_and_a_store_that_refuses_all_i
 }
 
 #[test]
-fn a_lack_of_the_right_to_delete_is_told_though_the_request_succeeds() {
+fn per_key_errors_in_successful_bulk_delete_are_reported() {
     let delete = |code: &str| {
         let errors = format!("<Error><Key>p/a</Key><Code>{code}</Code><Message>m</Message></Error>");
         let stand_in = StandIn::new(vec![answer("200 OK", "", &format!("<DeleteResult>{errors}</DeleteResult>"))]);
         wait(stand_in.store().delete(["p/a", "p/b"].map(ObjectKey::new).to_vec()))
     };
     let denied = delete("AccessDenied");
-    assert!(matches!(denied, Err(StoreError::Refused { .. })), "it does not pass by itself: {denied:?}");
+    assert!(matches!(denied, Err(StoreError::Refused { .. })), "access denied is not retriable: {denied:?}");
     assert!(matches!(delete("InternalError"), Err(StoreError::Retry { .. })));
     assert_eq!(delete("NoSuchKey"), Ok(()));
 }
 
-/// A page without names behind which there are more, and the one that follows.
+/// Returns two listing pages: an empty but truncated one, and a final one with one key.
 fn pages_of_deleted_names() -> Vec<String> {
     let page = |inside: &str| {
         let body = format!("<?xml version=\"1.0\"?><ListBucketResult>{inside}</ListBucketResult>");
@@ -257,13 +263,13 @@ fn finds_what_follows_deleted_names(stand_in: &StandIn, store: &ThreadedStore) {
 }
 
 #[test]
-fn a_page_without_names_is_not_taken_for_the_end_of_a_listing() {
+fn empty_page_does_not_end_listing() {
     let stand_in = StandIn::new(pages_of_deleted_names());
     finds_what_follows_deleted_names(&stand_in, &stand_in.store());
 }
 
 #[test]
-fn a_host_clock_that_is_wrong_is_corrected_after_one_refusal() {
+fn clock_skew_is_corrected_after_one_rejection() {
     let skewed = error("403 F", "connection: close\r\ndate: Mon, 01 Jan 2035 10:00:00 GMT\r\n", "RequestTimeTooSkewed");
     let stand_in = StandIn::new(vec![skewed, answer("200 OK", "etag: \"x\"\r\n", "")]);
     let store = stand_in.store();
@@ -275,12 +281,12 @@ fn a_host_clock_that_is_wrong_is_corrected_after_one_refusal() {
 
 #[test]
 fn connections_closed_while_idle_do_not_delay_the_next_request() {
-    // Every answer leaves the connection open by HTTP's rules, and the stand-in closes it all the same.
+    // The responses imply keep-alive, but the mock server closes the connection anyway.
     let stand_in = StandIn::new(vec![answer("200 OK", "etag: \"x\"\r\n", "")]);
     let store = stand_in.store();
     for _ in 0..5 {
         let started = Instant::now();
-        // A reset that crosses with the request is an unknown outcome, to be tried again at once.
+        // A reset that races with the request is an unknown outcome, which the caller may retry immediately.
         let result = wait(store.put(put()));
         assert!(matches!(result, Ok(()) | Err(StoreError::Unknown { .. })), "{result:?}");
         assert!(started.elapsed() < Duration::from_secs(1));

@@ -1,6 +1,7 @@
-//! A stand-in for Google Cloud Storage: what its XML API documents of the requests that a broker sends, over a map.
+//! An in-memory fake of the parts of the Google Cloud Storage XML API that a broker uses.
 //!
-//! The emulators that can be installed do not serve this API, or not its preconditions. Never: tokens, other buckets, versions.
+//! The available emulators do not implement this API or its preconditions. The fake does not support authentication,
+//! multiple buckets or object versions.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -40,7 +41,7 @@ async fn serve(listener: std::net::TcpListener) {
 
 async fn answer(objects: Objects, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
-    let body = body.collect().await.expect("clients send what they promise").to_bytes();
+    let body = body.collect().await.expect("request body is complete").to_bytes();
     let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
     let path = decode(head.uri.path());
     let (bucket, key) = path[1..].split_once('/').unwrap_or((&path[1..], ""));
@@ -58,7 +59,7 @@ async fn answer(objects: Objects, request: Request<Incoming>) -> Result<Response
             facts(200).body(Full::default()).expect("valid")
         }
         (&Method::GET, _) => match objects.get(key) {
-            Some(object) => part(object, header("range").expect("a broker asks for ranges")),
+            Some(object) => part(object, header("range").expect("brokers always send a Range header")),
             None => error(404, "NoSuchKey"),
         },
         (&Method::DELETE, _) if objects.remove(key).is_some() => facts(204).body(Full::default()).expect("valid"),
@@ -87,7 +88,7 @@ fn list(objects: &BTreeMap<String, Bytes>, query: &str) -> Response<Full<Bytes>>
         .collect();
     let value = |name| query.get(name).map_or("", String::as_str);
     assert_eq!(value("list-type"), "2");
-    let bound: usize = value("max-keys").parse().expect("a broker asks for pages");
+    let bound: usize = value("max-keys").parse().expect("brokers always send max-keys");
     let after = value("start-after").to_owned();
     let behind = objects.range((Bound::Excluded(after), Bound::Unbounded));
     let mut found = behind.filter(|(key, _)| key.starts_with(value("prefix")));

@@ -1,5 +1,8 @@
-//! One suite over every kind of store: the simulated one, S3 and S3 Express over the embedded bucket, Google's over a stand-in, files in a folder.
-//! Azure's is run over an emulator by `tools/sakia/tests/wire/with_azurite.py`, and S3 over SeaweedFS by `with_seaweedfs.py`.
+//! Runs the conformance suite against the simulated store, S3 and S3 Express on the embedded bucket, a fake GCS and the
+//! file store.
+//!
+//! `tools/sakia/tests/wire/with_azurite.py` runs it against an Azure emulator, and `with_seaweedfs.py` against
+//! SeaweedFS.
 
 mod google;
 mod suite;
@@ -18,14 +21,14 @@ use sakia_remote::url::{FileUrl, StorageUrl};
 
 use suite::Clients;
 
-/// A folder that goes with the test.
+/// A temporary directory that is removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
     fn new(name: &str) -> Self {
         let path = std::env::temp_dir().join(format!("sakia-every-store-{}-{name}", std::process::id()));
         let _ = std::fs::remove_dir_all(&path);
-        std::fs::create_dir_all(&path).expect("a writable folder");
+        std::fs::create_dir_all(&path).expect("a writable directory");
         Self(path)
     }
 }
@@ -50,7 +53,7 @@ fn the_simulated_store_conforms_under_several_seeds() {
         let (world, bucket) = (World::new(seed), SimulatedBucket::new(seed));
         let (one, two) = (bucket.client("one"), bucket.client("two"));
         let suite = async move { conform(&one, &two).await };
-        world.block_on(&world.machine("one"), Duration::from_secs(600), suite).expect("it ends");
+        world.block_on(&world.machine("one"), Duration::from_secs(600), suite).expect("suite finishes in time");
     }
 }
 
@@ -71,7 +74,7 @@ fn embedded_bucket_conforms(name: &str) {
     config.listen = ([127, 0, 0, 1], 0).into();
     config.put_latency = Duration::from_millis(1);
     config.get_latency = Duration::from_millis(1);
-    let bucket = start(config).expect("a free port and a writable folder");
+    let bucket = start(config).expect("a free port and a writable directory");
     let url = format!("s3://{name}/p?endpoint=http://{}", bucket.address());
     let open = || {
         let StorageUrl::S3(url) = StorageUrl::parse(&url).expect("valid") else { panic!("{url}") };
@@ -95,7 +98,7 @@ fn google_cloud_storage_conforms() {
 }
 
 #[test]
-fn files_in_a_folder_conform() {
+fn file_store_conforms() {
     let folder = Folder::new("file");
     let settings = FileSettings::new(FileUrl { folder: folder.0.clone() });
     let open = || file::open(&settings).expect("threads start");

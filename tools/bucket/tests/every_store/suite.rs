@@ -1,6 +1,6 @@
-//! What every store must do, whatever is behind it.
+//! The conformance suite that every `ObjectStore` implementation must pass.
 //!
-//! Two clients of one bucket are handed in, so that races are between processes as far as the bucket can tell.
+//! It uses two clients of one bucket, so that the bucket sees races as it would between separate processes.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -10,12 +10,12 @@ use bytes::Bytes;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::store::{CreateOnly, ListedObject, More, ObjectStore, Put, StoreError, StoreFuture, Verb};
 
-/// More than a page, and no multiple of one.
+/// The number of keys in the listing test. It exceeds one page and is not a multiple of the page size.
 const NAMES: usize = 1203;
 const AT_ONCE: usize = 16;
 const ROUNDS: usize = 10;
 
-/// Two clients of a bucket in which no name begins with `prefix`.
+/// Two clients of a bucket that has no keys under `prefix`.
 pub(crate) struct Clients<'a> {
     pub(crate) one: &'a dyn ObjectStore,
     pub(crate) two: &'a dyn ObjectStore,
@@ -23,7 +23,7 @@ pub(crate) struct Clients<'a> {
 }
 
 impl Clients<'_> {
-    /// Panics where the store does something else.
+    /// Runs all checks and panics at the first failure.
     pub(crate) async fn conform(&self) {
         self.objects_are_read_in_ranges().await;
         self.a_name_is_given_once().await;
@@ -49,20 +49,28 @@ impl Clients<'_> {
         let key = self.key("ranges/a b+c,d");
         self.one.put(self.put("ranges/a b+c,d", &parts, CreateOnly::Yes)).await.expect("created");
         let length = u64::try_from(whole.len()).expect("fits");
-        assert_eq!(self.two.get(&key, 0..length).await.expect("read"), whole, "seen by the other at once");
+        assert_eq!(
+            self.two.get(&key, 0..length).await.expect("read"),
+            whole,
+            "visible to the other client immediately"
+        );
         for range in [0..1, 69_999..70_002, length - 1..length] {
             let place = |at| usize::try_from(at).expect("fits");
             let expected = whole.slice(place(range.start)..place(range.end));
             assert_eq!(self.one.get(&key, range.clone()).await.expect("read"), expected, "{range:?}");
         }
-        assert_eq!(self.one.get(&key, 5..5).await, Ok(Bytes::new()), "nothing of it");
+        assert_eq!(self.one.get(&key, 5..5).await, Ok(Bytes::new()), "empty range");
         for range in [0..length + 1, length - 1..length + 1, length..length + 1, length + 5..length + 9] {
             let told = self.one.get(&key, range.clone()).await;
             let Err(StoreError::OutOfRange { asked, length: known }) = told else { panic!("{range:?}: {told:?}") };
             assert_eq!((asked, known.unwrap_or(length)), (range.end, length), "{range:?}");
         }
         assert_eq!(self.one.get(&self.key("ranges/none"), 0..1).await, Err(StoreError::Missing));
-        assert_eq!(self.one.get(&self.key("ranges"), 0..1).await, Err(StoreError::Missing), "a folder is no object");
+        assert_eq!(
+            self.one.get(&self.key("ranges"), 0..1).await,
+            Err(StoreError::Missing),
+            "a key prefix is not an object"
+        );
     }
 
     async fn a_name_is_given_once(&self) {
@@ -72,7 +80,7 @@ impl Clients<'_> {
         assert_eq!(
             self.one.put(self.put("once", &first, CreateOnly::Yes)).await,
             Err(StoreError::Exists),
-            "nor to its owner"
+            "the original writer is rejected too"
         );
         assert_eq!(self.two.get(&self.key("once"), 0..100).await.expect("read"), first[0]);
         self.two.put(self.put("once", &other, CreateOnly::No)).await.expect("replaced");
@@ -99,7 +107,7 @@ impl Clients<'_> {
             }
             assert_eq!(winners.len(), 1, "round {round}: {winners:?}");
             let stands = self.one.get(&self.key(&name), 0..50_000).await.expect("read");
-            assert_eq!(stands, body(winners[0])[0], "round {round}: what the winner wrote");
+            assert_eq!(stands, body(winners[0])[0], "round {round}: object must hold the winner's data");
         }
     }
 
@@ -111,7 +119,7 @@ impl Clients<'_> {
                 outcome.expect("created");
             }
         }
-        // Beside the prefix, before and behind it.
+        // These keys sort just before and after the prefix, but do not match it.
         for name in ["lis", "list-", "list0"] {
             self.one.put(self.put(name, &[bytes(7, 3)], CreateOnly::Yes)).await.expect("created");
         }
@@ -120,7 +128,7 @@ impl Clients<'_> {
         expected.sort_unstable();
         assert_eq!(listed.iter().map(|object| object.key.clone()).collect::<Vec<_>>(), expected);
         assert!(listed.iter().all(|object| object.length == 3 && object.modified_ms > 1_600_000_000_000));
-        // In the middle of a name, and behind a name that is not there.
+        // Use a prefix that ends in the middle of a key, and start after a key that does not exist.
         let page =
             self.two.list(self.key("list/1/0").as_str(), Some(&self.key("list/1/01100x"))).await.expect("listed");
         let last: Vec<_> = page.objects.iter().map(|object| object.key.clone()).collect();
@@ -144,7 +152,7 @@ impl Clients<'_> {
             listed.extend(page.objects);
             if page.more == More::No {
                 let distinct: BTreeSet<_> = listed.iter().map(|object| &object.key).collect();
-                assert_eq!(distinct.len(), listed.len(), "a name came twice");
+                assert_eq!(distinct.len(), listed.len(), "a key was listed twice");
                 return listed;
             }
         }
@@ -158,7 +166,7 @@ impl Clients<'_> {
         assert_eq!(self.list("gone/").await, []);
     }
 
-    /// One retry rule: a store that tried again by itself would be billed for what nobody counts.
+    /// Checks that the store never retries internally, because such requests would be billed but not counted.
     async fn every_call_is_one_attempt(&self) {
         let before = self.one.counters().counts();
         self.one.put(self.put("count", &[bytes(1, 10)], CreateOnly::Yes)).await.expect("created");
@@ -169,9 +177,9 @@ impl Clients<'_> {
         self.one.delete(vec![self.key("count"), self.key("none")]).await.expect("deleted");
         let since = self.one.counters().counts().since(&before);
         let attempts = Verb::ALL.map(|verb| since.attempts(verb));
-        // Some stores take one name with each delete.
+        // Some stores need one DELETE request per key.
         assert!(matches!(attempts, [2, 2, 0, 1 | 2, 1]), "put, get, head, delete, list: {attempts:?}");
-        assert_eq!(Verb::ALL.map(|verb| since.answered(verb)), attempts, "all were answered");
+        assert_eq!(Verb::ALL.map(|verb| since.answered(verb)), attempts, "every request got a response");
         assert_eq!((since.sent_bytes, since.received_bytes), (20, 4));
     }
 
@@ -184,7 +192,8 @@ impl Clients<'_> {
     }
 }
 
-/// Some stores take one name with each request, and on a slow machine drop a connection of so many: deleting again is right.
+/// Deletes `keys` with retries. Some stores need one request per key, and on a slow machine they may drop one of the
+/// many connections.
 async fn delete_many(store: &dyn ObjectStore, keys: &[ObjectKey]) {
     for _ in 0..4 {
         match store.delete(keys.to_vec()).await {
@@ -199,7 +208,7 @@ fn bytes(byte: u8, length: usize) -> Bytes {
     Bytes::from(vec![byte; length])
 }
 
-/// All are under way before the first is waited for.
+/// Polls all futures concurrently and returns their results in order.
 async fn all_at_once<T>(mut futures: Vec<StoreFuture<T>>) -> Vec<Result<T, StoreError>> {
     let mut outcomes: Vec<Option<Result<T, StoreError>>> = futures.iter().map(|_| None).collect();
     poll_fn(|context| {

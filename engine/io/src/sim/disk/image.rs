@@ -1,13 +1,13 @@
-//! One simulated file: its blocks as the running system sees them, and what each held before it was last made durable.
+//! A simulated file: its current blocks, and the older versions that a power loss can bring back.
 //!
-//! Pure. A file is a pile of layers. The newest image is `blocks`; layer `k` keeps, for each block changed since
-//! layer `k` began, what the block held when the layer began. Starting a sync opens a new layer on top; its success
-//! forgets the layers below. So after a power loss a block may hold any image since its last successful sync:
+//! `blocks` holds the current contents. Each layer is an undo log that records the previous contents of every block
+//! changed since the layer was opened. Starting a sync opens a new layer, and a successful sync discards the layers
+//! below it. After a power loss, a block may therefore hold any version since its last successful sync:
 //! ```text
 //! durable image ── layer 0 ──> image at sync start ── layer 1 ──> newest image (what reads see)
 //! ```
-//! A failed sync leaves its layer *forsaken*, as Linux does: the page counts as clean, a later sync reports success
-//! and the bytes may still be lost (R6). Invariant: what a successful sync covered is never lost.
+//! A failed sync marks its layers `sync_failed`. As on Linux, the pages then count as clean, so a later sync succeeds
+//! although the data may still be lost (R6). Data that a successful sync covered is never lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,13 +16,13 @@ use std::ops::Range;
 use crate::memory::BLOCK;
 use crate::sim::random::Random;
 
-/// What a disk writes at once or not at all.
+/// The unit that a disk writes atomically, in bytes.
 const SECTOR: usize = 512;
 const BLOCK_BYTES: u64 = 4096;
 
 pub(crate) type Block = Box<[u8; BLOCK]>;
 
-/// Names a sync under way: the number of the layer it will make durable.
+/// Identifies an in-flight sync by the highest layer that it makes durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SyncMark(u64);
 
@@ -38,9 +38,9 @@ struct Layer {
 pub(crate) struct FileImage {
     blocks: BTreeMap<u64, Block>,
     len: u64,
-    /// Oldest first, never empty; the last takes new changes.
+    /// The undo layers, oldest first. There is always at least one, and the last one records new changes.
     layers: Vec<Layer>,
-    /// Blocks of the write that came last, if no sync covered it: these may be torn inside.
+    /// The blocks of the most recent write. If they are unsynced, a power loss can tear them at sector boundaries.
     last_write: Range<u64>,
 }
 
@@ -53,7 +53,7 @@ impl FileImage {
         self.len
     }
 
-    /// Fills `into` from `position`; returns how many bytes lie below the end of the file.
+    /// Reads into `into` from `position` and returns the number of bytes read, which is short at the end of the file.
     pub(crate) fn read(&self, position: u64, into: &mut [u8]) -> usize {
         let len = below(self.len.saturating_sub(position), into.len());
         let mut done = 0;
@@ -83,7 +83,7 @@ impl FileImage {
         self.last_write = position / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
     }
 
-    /// Cuts the file, or lengthens it with zeros.
+    /// Truncates the file or extends it with zeros.
     pub(crate) fn set_len(&mut self, len: u64) {
         if len < self.len {
             let first_gone = len.div_ceil(BLOCK_BYTES);
@@ -106,7 +106,8 @@ impl FileImage {
         SyncMark(number)
     }
 
-    /// Success: everything written before the sync began is durable, except what an earlier failed sync gave up.
+    /// Completes a sync. Everything written before it started becomes durable, except blocks whose earlier sync failed
+    /// and that were not rewritten.
     pub(crate) fn end_sync(&mut self, mark: SyncMark) {
         let (covered, newer): (Vec<Layer>, Vec<Layer>) =
             std::mem::take(&mut self.layers).into_iter().partition(|layer| layer.number <= mark.0);
@@ -120,17 +121,18 @@ impl FileImage {
             }
         }
         self.layers.extend(newer);
-        assert!(!self.layers.is_empty(), "the layer that takes new changes is above every sync");
+        assert!(!self.layers.is_empty(), "the top layer must be newer than every sync");
     }
 
-    /// Failure: what the sync covered stays readable, but no later sync covers it unless it is written again.
+    /// Fails a sync. The data stays readable, but later syncs do not make it durable unless it is rewritten.
     pub(crate) fn fail_sync(&mut self, mark: SyncMark) {
         for layer in self.layers.iter_mut().filter(|layer| layer.number <= mark.0) {
             layer.forsaken = true;
         }
     }
 
-    /// Each unsynced block holds one of the images since its last sync; the blocks of the last write may be torn.
+    /// Reverts each unsynced block to a random version since its last sync. Blocks of the most recent write may be
+    /// torn.
     pub(crate) fn lose_power(&mut self, random: &mut Random) {
         let changed: BTreeSet<u64> = self.layers.iter().flat_map(|layer| layer.before.keys().copied()).collect();
         for index in changed {
@@ -150,7 +152,7 @@ impl FileImage {
         let mut images: Vec<Option<Block>> = Vec::new();
         let older = self.layers.iter_mut().filter_map(|layer| layer.before.remove(&index));
         for image in older.chain([newest]) {
-            // A block that was cut off is not freed before the cut itself is durable: it never turns into zeros.
+            // A truncated block is not freed until the truncation is durable, so it never reads back as zeros.
             if image.is_some() || images.iter().all(Option::is_none) {
                 images.push(image);
             }
@@ -168,17 +170,17 @@ impl FileImage {
     }
 
     fn block_for_change(&mut self, index: u64) -> &mut Block {
-        let top = self.layers.last_mut().expect("never empty");
+        let top = self.layers.last_mut().expect("there is always a layer");
         top.before.entry(index).or_insert_with(|| self.blocks.get(&index).cloned());
         self.blocks.entry(index).or_insert_with(zeros)
     }
 
     fn top(&mut self) -> &mut Layer {
-        self.layers.last_mut().expect("never empty")
+        self.layers.last_mut().expect("there is always a layer")
     }
 }
 
-/// Some sectors of the newer image over the older one.
+/// Overlays a random subset of the sectors of `newer` on `older`.
 fn tear(older: Option<Block>, newer: Option<Block>, random: &mut Random) -> Block {
     let mut block = older.unwrap_or_else(zeros);
     let newer = newer.unwrap_or_else(zeros);
@@ -190,8 +192,8 @@ fn tear(older: Option<Block>, newer: Option<Block>, random: &mut Random) -> Bloc
     block
 }
 
-/// The parts of a write of `len` bytes at `position` that were there when the process died: nothing, all, a prefix,
-/// or any subset of its blocks. Ranges are relative to the write's first byte.
+/// Picks the parts of an interrupted write that reached the file: none, all, a prefix or any subset of its blocks. The
+/// ranges are relative to the start of the write.
 pub(crate) fn parts_of_a_torn_write(position: u64, len: usize, random: &mut Random) -> Vec<Range<usize>> {
     let mut parts = Vec::new();
     let mut start = 0;
@@ -214,7 +216,7 @@ fn zeros() -> Block {
     Box::new([0; BLOCK])
 }
 
-/// The block of the byte `done` after `position`, and where in the block it lies.
+/// Returns the block index and the offset within that block of byte `position + done`.
 fn locate(position: u64, done: usize) -> (u64, usize) {
     let at = position + wide(done);
     (at / BLOCK_BYTES, below(at % BLOCK_BYTES, BLOCK))
@@ -225,10 +227,10 @@ fn below(value: u64, bound: usize) -> usize {
 }
 
 pub(crate) fn wide(len: usize) -> u64 {
-    u64::try_from(len).expect("usize fits 64 bits")
+    u64::try_from(len).expect("usize fits in u64")
 }
 
-/// What an operating system's error number says.
+/// Converts an `errno` into an `io::Error`.
 pub(crate) fn os_error(code: i32) -> io::Error {
     io::Error::from_raw_os_error(code)
 }
@@ -249,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_reads_like_one_vector_of_bytes_whatever_was_written_cut_and_synced() {
+    fn file_matches_byte_vector_model() {
         for seed in 0..50 {
             let mut random = Random::seeded(seed);
             let mut image = FileImage::new();
@@ -277,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_sync_covered_survives_and_what_came_after_is_one_of_the_images_since() {
+    fn power_loss_keeps_synced_data_and_some_version_of_unsynced_data() {
         let mut lost = 0;
         for seed in 0..200 {
             let mut random = Random::seeded(seed);
@@ -297,11 +299,11 @@ mod tests {
             assert!(bytes[4096..].iter().all(|byte| (1..4).contains(byte)), "seed {seed}");
             lost += u32::from(bytes[4096] != 3);
         }
-        assert!((50..150).contains(&lost), "power loss both keeps and loses: {lost}");
+        assert!((50..150).contains(&lost), "power loss should sometimes keep and sometimes lose the write: {lost}");
     }
 
     #[test]
-    fn a_sync_does_not_cover_what_was_written_after_it_began_nor_lose_what_it_covered() {
+    fn sync_covers_only_writes_before_its_start() {
         let mut newer_lost = false;
         for seed in 0..50 {
             let mut image = FileImage::new();
@@ -318,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_given_up_by_a_failed_sync_may_be_lost_although_a_later_sync_succeeds() {
+    fn data_of_failed_sync_can_be_lost_after_later_successful_sync() {
         let lost_in = |rewrite: bool| {
             (0..100).any(|seed| {
                 let mut image = FileImage::new();
@@ -340,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_that_was_not_synced_may_come_back_whole() {
+    fn power_loss_can_undo_unsynced_truncation() {
         let lens: BTreeSet<u64> = (0..50)
             .map(|seed| {
                 let mut image = FileImage::new();
@@ -356,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_write_leaves_nothing_a_prefix_some_blocks_or_all() {
+    fn torn_write_keeps_none_prefix_subset_or_all_blocks() {
         let mut seen = BTreeSet::new();
         for seed in 0..100 {
             let parts = parts_of_a_torn_write(8192, 12_288, &mut Random::seeded(seed));

@@ -1,4 +1,4 @@
-//! Claims about names: what a kill keeps, what a power loss takes, what a folder's sync saves.
+//! Tests of which namespace changes survive a process kill, a power loss and a directory sync.
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn with_folder() -> Disk {
 }
 
 #[test]
-fn a_kill_keeps_unsynced_names_and_bytes_and_frees_locks() {
+fn kill_keeps_unsynced_data_and_releases_locks() {
     let mut disk = with_folder();
     let file = open(&mut disk, "/data/log/0");
     disk.write(file, 0, b"bytes", &mut Random::seeded(1)).unwrap();
@@ -42,7 +42,7 @@ fn a_kill_keeps_unsynced_names_and_bytes_and_frees_locks() {
 }
 
 #[test]
-fn a_power_loss_may_take_a_new_name_unless_its_folder_was_synced() {
+fn power_loss_can_lose_new_file_unless_directory_was_synced() {
     let survives = |sync_folder: bool, seed: u64| {
         let mut disk = with_folder();
         let file = open(&mut disk, "/data/log/0");
@@ -59,7 +59,7 @@ fn a_power_loss_may_take_a_new_name_unless_its_folder_was_synced() {
 }
 
 #[test]
-fn a_power_loss_leaves_the_old_file_or_the_new_one_under_a_replaced_name() {
+fn rename_is_atomic_across_power_loss() {
     let mut seen = BTreeSet::new();
     for seed in 0..30 {
         let mut disk = with_folder();
@@ -83,7 +83,7 @@ fn a_power_loss_leaves_the_old_file_or_the_new_one_under_a_replaced_name() {
 }
 
 #[test]
-fn a_removed_file_stays_readable_through_its_open_handle_and_is_freed_afterwards() {
+fn removed_file_is_readable_until_closed() {
     let mut disk = with_folder();
     let file = open(&mut disk, "/data/log/0");
     disk.write(file, 0, b"bytes", &mut Random::seeded(1)).unwrap();
@@ -98,7 +98,7 @@ fn a_removed_file_stays_readable_through_its_open_handle_and_is_freed_afterwards
 }
 
 #[test]
-fn names_fail_as_those_of_a_real_disk_do() {
+fn namespace_errors_match_posix() {
     let mut disk = with_folder();
     let code = |result: io::Result<()>| result.unwrap_err().raw_os_error().unwrap();
     assert_eq!(code(disk.open(Path::new("/data/log/0"), Absent::Refuse).map(drop)), libc::ENOENT);
@@ -117,7 +117,7 @@ fn names_fail_as_those_of_a_real_disk_do() {
 }
 
 #[test]
-fn only_writes_on_the_chosen_path_fail_and_only_so_many() {
+fn write_fault_respects_path_filter_and_count() {
     let mut disk = with_folder();
     let mut random = Random::seeded(1);
     let (log, other) = (open(&mut disk, "/data/log/0"), open(&mut disk, "/data/other"));

@@ -1,11 +1,10 @@
-//! One simulated connection: two ends, and a pipe towards each of them that keeps the order of its bytes.
+//! A simulated connection: two ends, each with an ordered inbound pipe.
 //!
-//! Pure.
 //! ```text
-//! send ─> [ travelling: (arrives at | held by a cut link, bytes | end | reset) ... ] ─> [ arrived bytes ] ─> recv
-//!         └───────────── at most `WINDOW_BYTES` not yet read; a sender beyond waits ─────────────┘
+//! send ─> [ in flight: (arrival time or held back, data | FIN | reset) ... ] ─> [ arrived bytes ] ─> recv
+//!         └────────────── at most `WINDOW_BYTES` unread; further sends wait ───────────────────┘
 //! ```
-//! Bytes are copied when they are sent, as a kernel does: a slow reader keeps no memory of the sender's arena.
+//! Sending copies the bytes, as a kernel does, so a slow reader does not pin the sender's arena memory.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,7 +16,7 @@ use crate::moment::Moment;
 use crate::sim::disk::image::os_error;
 use crate::sim::network::{Site, Waiter};
 
-/// Send buffer, receive buffer and what is on the way, together.
+/// The combined capacity of the send buffer, the receive buffer and the bytes in flight.
 pub(crate) const WINDOW_BYTES: usize = 512 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,24 +44,25 @@ impl Side {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Parcel {
     Bytes(Bytes),
-    /// The sender sends no more.
+    /// The sender has shut down its write half.
     End,
     Reset,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dial {
-    /// The first packet is on its way, or held by a cut link.
+    /// The SYN is in flight or held back by a partitioned link.
     Knocking,
-    /// The listener's machine has answered; the answer is on its way.
+    /// The listener's machine has accepted or refused the connection, and its response is in flight.
     Answering(Result<(), i32>),
     Answered(Result<(), i32>),
 }
 
-/// What one end reads from.
+/// The inbound direction of one end of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Pipe {
-    /// In order; from the first held parcel on all are held.
+    /// Packets in send order with their arrival times. `None` means held back, and all packets after a held one are
+    /// also held.
     pub(crate) travelling: VecDeque<(Option<Moment>, Parcel)>,
     arrived: VecDeque<Bytes>,
     ended: bool,
@@ -75,11 +75,12 @@ pub(crate) struct End {
     pub(crate) site: Site,
     pub(crate) address: SocketAddr,
     pub(crate) inbound: Pipe,
-    /// The error number that every operation of this end gives from now on (received bytes come first).
+    /// The `errno` that all further operations on this end fail with. Bytes that have already arrived can still be read
+    /// first.
     pub(crate) broken: Option<i32>,
     pub(crate) closed: bool,
     pub(crate) shut: bool,
-    /// Since when what this end sends is held.
+    /// The time since which this end's outgoing packets have been held back.
     pub(crate) held_since: Option<Moment>,
     pub(crate) readers: Vec<Waiter>,
     pub(crate) writers: Vec<Waiter>,
@@ -104,7 +105,7 @@ impl Connection {
         &mut self.ends[side.index()]
     }
 
-    /// How many more bytes this side may send before its peer reads.
+    /// Returns how many more bytes this side can send before its peer must read.
     pub(crate) fn room(&self, side: Side) -> usize {
         WINDOW_BYTES.saturating_sub(self.end(side.other()).inbound.unread)
     }
@@ -129,7 +130,7 @@ impl End {
         }
     }
 
-    /// Fills the spare capacity; `None`: nothing has arrived yet.
+    /// Moves arrived bytes into the spare capacity of `into`. Returns `None` if nothing has arrived yet.
     pub(crate) fn receive(&mut self, into: &mut BytesMut) -> Option<io::Result<usize>> {
         let mut received = 0;
         while into.capacity() > into.len()
@@ -163,13 +164,13 @@ impl Pipe {
             self.unread += bytes.len();
         }
         if let Some(at) = at {
-            assert!(at >= self.last_arrival, "bytes of one connection keep their order");
+            assert!(at >= self.last_arrival, "packets of a connection must arrive in order");
             self.last_arrival = at;
         }
         self.travelling.push_back((at, parcel));
     }
 
-    /// The next parcel whose time has come.
+    /// Removes and returns the next packet if it is due at `now`.
     pub(crate) fn take_due(&mut self, now: Moment) -> Option<Parcel> {
         match self.travelling.front() {
             Some((Some(at), _)) if *at <= now => self.travelling.pop_front().map(|(_, parcel)| parcel),
@@ -185,7 +186,7 @@ impl Pipe {
         self.ended = true;
     }
 
-    /// Bytes that came to an end which was closed meanwhile.
+    /// Discards bytes that arrived after this end was closed.
     pub(crate) fn discard(&mut self, bytes: &Bytes) {
         self.unread -= bytes.len();
     }
@@ -194,7 +195,7 @@ impl Pipe {
         self.unread -= self.arrived.drain(..).map(|bytes| bytes.len()).sum::<usize>();
     }
 
-    /// What is under way will not arrive before the link is healed. Whether there was anything.
+    /// Holds back all in-flight packets until the link heals, and returns whether there were any.
     pub(crate) fn hold(&mut self) -> bool {
         for (at, _) in &mut self.travelling {
             *at = None;
@@ -202,7 +203,7 @@ impl Pipe {
         !self.travelling.is_empty()
     }
 
-    /// The sender has given up: what the cut link held is lost.
+    /// Discards the held packets after the sender has timed out.
     pub(crate) fn discard_held(&mut self) {
         while let Some((None, _)) = self.travelling.back() {
             if let Some((_, Parcel::Bytes(bytes))) = self.travelling.pop_back() {

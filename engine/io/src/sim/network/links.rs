@@ -1,7 +1,7 @@
-//! Links that are cut or silent, and machines that go: what is held, what goes on, who gives up.
+//! The effect of partitions, process kills and power losses on connections.
 //!
-//! Pure. A link is open when it is not cut and both machines have power. `held_since` of an end says that what it
-//! sends, or its first packet, waits for the link; the time itself tells an old `GiveUp` from the one that counts.
+//! A link is open if it is not partitioned and both machines have power. An endpoint's `held_since` is set while its
+//! data or its SYN waits for a link. The timestamp also distinguishes the current `Timeout` event from stale ones.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::sim::network::connection::{Dial, Parcel, Side};
 use crate::sim::network::{Alter, Event, Link, Network, Port, Site};
 
 impl Network {
-    /// The process is gone, its kernel is not: some connections end, some are reset (also those not yet accepted).
+    /// Simulates a process kill. The kernel closes or resets each connection at random, including those not yet
+    /// accepted.
     pub(crate) fn kill(&mut self, now: Moment, site: Site) {
         self.listeners.retain(|_, listener| listener.site != site);
         for port in self.open_ends(site) {
@@ -21,7 +22,8 @@ impl Network {
         }
     }
 
-    /// What it had not yet sent is lost. Peers hear nothing before they give up, or the machine is back.
+    /// Simulates a power loss. Undelivered data is lost, and peers notice nothing until they time out or the machine
+    /// returns.
     pub(crate) fn power_off(&mut self, now: Moment, site: Site) {
         self.without_power.insert(site);
         self.hold_all(now);
@@ -29,7 +31,8 @@ impl Network {
         for port in self.open_ends(site) {
             let peer = Port { side: port.side.other(), ..port };
             if self.forget(port) {
-                let end = self.connections.get_mut(&port.connection).expect("kept").end_mut(peer.side);
+                let end =
+                    self.connections.get_mut(&port.connection).expect("connection still exists").end_mut(peer.side);
                 end.inbound.discard_held();
                 if end.held_since.is_none() {
                     self.hold(now, peer);
@@ -38,7 +41,8 @@ impl Network {
         }
     }
 
-    /// It knows nothing of its connections and resets them, as peers find out when they probe.
+    /// Restores power. The machine has forgotten its connections, so it resets them, as it would in response to a
+    /// peer's probe.
     pub(crate) fn power_on(&mut self, now: Moment, site: Site) {
         self.without_power.remove(&site);
         self.release_all(now);
@@ -68,29 +72,29 @@ impl Network {
         self.release_all(now);
     }
 
-    /// `None`: as fast as the world's defaults.
+    /// Overrides the latency of a link. `None` restores the default.
     pub(crate) fn set_latency(&mut self, from: Site, to: Site, latency: Option<Range<Duration>>) {
         self.links.entry((from, to)).or_default().latency = latency;
     }
 
-    /// `None`: what is sent arrives as it was sent.
+    /// Installs a corruptor on a link. `None` removes it.
     pub(crate) fn set_alter(&mut self, from: Site, to: Site, alter: Option<Alter>) {
         self.links.entry((from, to)).or_default().alter = alter;
     }
 
-    /// What the link makes of bytes that this end sends.
+    /// Applies the link's corruptor, if any, to bytes that this endpoint sends.
     pub(super) fn altered(&mut self, port: Port, bytes: Bytes) -> Bytes {
         let sites = self.sites(port);
         let alter = self.links.get_mut(&sites).and_then(|link| link.alter.as_mut());
         let Some(altered) = alter.and_then(|alter| alter(&bytes)) else { return bytes };
-        assert_eq!(altered.len(), bytes.len(), "a link changes bits, and neither adds nor loses bytes");
+        assert_eq!(altered.len(), bytes.len(), "a corruptor must not change the number of bytes");
         altered
     }
 
-    /// From now on the end waits for a link; it gives up some time later.
+    /// Marks an endpoint as waiting for its link and schedules its timeout.
     pub(super) fn hold(&mut self, now: Moment, port: Port) {
         let at = now + self.random.duration(&self.times.give_up);
-        let connection = self.connections.get_mut(&port.connection).expect("seen by the caller");
+        let connection = self.connections.get_mut(&port.connection).expect("connection exists");
         connection.end_mut(port.side).held_since = Some(now);
         self.agenda.enter(at, Event::GiveUp(port, now));
     }
@@ -110,14 +114,14 @@ impl Network {
         }
     }
 
-    /// Holds what is under way over links that are not open any more.
+    /// Holds back the in-flight packets on every link that is not open.
     fn hold_all(&mut self, now: Moment) {
         for port in self.all_ends() {
             let (from, to) = self.sites(port);
             if self.is_open(from, to) {
                 continue;
             }
-            let connection = self.connections.get_mut(&port.connection).expect("listed");
+            let connection = self.connections.get_mut(&port.connection).expect("connection exists");
             let held = connection.end_mut(port.side.other()).inbound.hold();
             if held && connection.end(port.side).held_since.is_none() {
                 self.hold(now, port);
@@ -125,7 +129,7 @@ impl Network {
         }
     }
 
-    /// Sends on what was held over links that are open again.
+    /// Resumes delivery of held packets on every link that is open again.
     fn release_all(&mut self, now: Moment) {
         for port in self.all_ends() {
             let (from, to) = self.sites(port);
@@ -137,7 +141,7 @@ impl Network {
                 self.knock(now, port.connection);
                 continue;
             }
-            self.connections.get_mut(&port.connection).expect("listed").end_mut(port.side).held_since = None;
+            self.connections.get_mut(&port.connection).expect("connection exists").end_mut(port.side).held_since = None;
             self.release(now, port, (from, to));
         }
     }
@@ -147,7 +151,8 @@ impl Network {
         let count = self.connections[&from.connection].end(to.side).inbound.travelling.len();
         for index in 0..count {
             let latency = self.latency(site, peer_site);
-            let pipe = &mut self.connections.get_mut(&from.connection).expect("listed").end_mut(to.side).inbound;
+            let pipe =
+                &mut self.connections.get_mut(&from.connection).expect("connection exists").end_mut(to.side).inbound;
             let entry = &mut pipe.travelling[index].0;
             if entry.is_none() {
                 let at = (now + latency).max(pipe.last_arrival);

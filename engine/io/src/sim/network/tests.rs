@@ -1,4 +1,4 @@
-//! Claims about links and connections.
+//! Tests of simulated links and connections.
 
 use super::*;
 
@@ -56,7 +56,7 @@ impl Net {
 }
 
 #[test]
-fn bytes_arrive_in_order_whatever_their_latencies() {
+fn bytes_arrive_in_order_despite_random_latency() {
     for seed in 0..20 {
         let mut net = Net::new(seed);
         let (dialer, acceptor) = net.connect();
@@ -80,7 +80,7 @@ fn bytes_arrive_in_order_whatever_their_latencies() {
 }
 
 #[test]
-fn nobody_listening_refuses_and_a_cut_link_lets_a_dial_wait_until_it_is_healed() {
+fn connect_is_refused_without_listener_and_waits_during_partition() {
     let mut net = Net::new(1);
     let refused = net.network.dial(net.now, (A, address(A, 0).ip()), (B, address(B, 1)), waiter());
     net.run(Duration::from_millis(2));
@@ -97,7 +97,7 @@ fn nobody_listening_refuses_and_a_cut_link_lets_a_dial_wait_until_it_is_healed()
 }
 
 #[test]
-fn a_cut_link_holds_bytes_in_one_direction_and_delivers_them_when_healed() {
+fn one_way_partition_holds_bytes_until_healed() {
     let mut net = Net::new(2);
     let (dialer, acceptor) = net.connect();
     net.network.cut(net.now, A, B);
@@ -113,7 +113,7 @@ fn a_cut_link_holds_bytes_in_one_direction_and_delivers_them_when_healed() {
 }
 
 #[test]
-fn a_sender_gives_up_on_a_link_that_stays_cut_and_its_peer_is_reset_after_the_heal() {
+fn sender_times_out_during_partition_and_peer_is_reset_after_heal() {
     let mut net = Net::new(3);
     let (dialer, acceptor) = net.connect();
     net.network.cut(net.now, A, B);
@@ -129,7 +129,7 @@ fn a_sender_gives_up_on_a_link_that_stays_cut_and_its_peer_is_reset_after_the_he
 }
 
 #[test]
-fn a_link_that_alters_bytes_does_so_in_one_direction_until_it_is_healed() {
+fn corruptor_affects_one_direction_until_healed() {
     let mut net = Net::new(4);
     let (dialer, acceptor) = net.connect();
     let turn = |bytes: &Bytes| {
@@ -150,7 +150,7 @@ fn a_link_that_alters_bytes_does_so_in_one_direction_until_it_is_healed() {
 }
 
 #[test]
-fn a_sender_waits_when_the_reader_does_not_read() {
+fn sender_blocks_when_window_is_full() {
     let mut net = Net::new(4);
     let (dialer, acceptor) = net.connect();
     let mut parts = VecDeque::from([Bytes::from(vec![7; connection::WINDOW_BYTES + 10])]);
@@ -169,7 +169,7 @@ fn a_sender_waits_when_the_reader_does_not_read() {
 }
 
 #[test]
-fn a_killed_machine_ends_its_connections_and_a_silent_one_is_noticed_late() {
+fn kill_closes_connections_but_power_loss_is_detected_late() {
     for seed in 0..20 {
         let mut net = Net::new(seed);
         let (_, acceptor) = net.connect();
@@ -195,7 +195,7 @@ fn a_killed_machine_ends_its_connections_and_a_silent_one_is_noticed_late() {
 }
 
 #[test]
-fn bytes_to_a_closed_end_are_answered_with_a_reset() {
+fn sending_to_closed_endpoint_causes_reset() {
     let mut net = Net::new(5);
     let (dialer, acceptor) = net.connect();
     net.network.close(net.now, acceptor);
