@@ -55,7 +55,7 @@ impl Listener {
             match self.accept_once().await {
                 Ok((number, peer)) => return Ok((Stream::new(number, peer), peer)),
                 Err(error) if is_out_of_files(&error) => {
-                    tracing::warn!(address = %self.address, %error, "failed to accept connection: out of file descriptors or memory; retrying");
+                    tracing::warn!(address = %self.address, %error, "failed to accept a connection; retrying");
                     sleep(ACCEPT_PAUSE).await;
                 }
                 Err(error) if is_of_the_connection(&error) => {}

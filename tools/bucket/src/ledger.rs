@@ -76,8 +76,8 @@ impl Ledger {
         self.bytes_out.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Renders the counts as `{"put": {"2xx": 3}, "get": {…}, …, "bytes_in": 1200, "bytes_out": 800}`. Status classes
-    /// with a count of zero are omitted.
+    /// Renders the counts as JSON, omitting status classes with a count of zero:
+    /// `{"put": {"2xx": 3}, "get": {…}, …, "bytes_in": 1200, "bytes_out": 800}`.
     pub(crate) fn to_json(&self) -> Value {
         let mut page = Map::new();
         for (verb, name) in VERBS {
