@@ -1,32 +1,34 @@
-//! Walks the batch headers of a slice. Pure.
+//! Validates the record batch headers of a slice.
 //!
-//! Rule: R5. Every batch in a slice has the slice's leader epoch; packer and follower check it.
-//! Cost: one header per batch; records are not touched and no checksum is computed: the slice has its own.
+//! Every batch in a slice must have the slice's leader epoch (R5). Both the packer and the follower check this. Only
+//! batch headers are read: batch checksums are not verified, because the slice has its own checksum.
 
 use sakia_protocol::batch::{BatchHeader, Compression};
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
-/// Checks that `bytes` are whole batches of one epoch whose offsets ascend inside `base..next`, from the first to the
-/// last. Offsets may be missing between batches (compaction), never at the ends.
+/// Checks that `bytes` contains only whole batches of leader epoch `epoch`, with ascending offsets that span
+/// `base..next`.
+///
+/// Compaction may leave offset gaps between batches, but never at either end of the range.
 pub(crate) fn check(bytes: &[u8], base: Offset, next: Offset, epoch: LeaderEpoch) -> Result<(), &'static str> {
     let mut rest = bytes;
     let mut expected = base;
     while !rest.is_empty() {
-        let batch = BatchHeader::parse(rest).map_err(|_| "has no batch where one must be")?;
+        let batch = BatchHeader::parse(rest).map_err(|_| "contains an invalid batch header")?;
         if batch.leader_epoch != Some(epoch) {
-            return Err("has a batch of another leader epoch");
+            return Err("contains a batch from another leader epoch");
         }
         let is_first = rest.len() == bytes.len();
         if batch.base_offset < expected || (is_first && batch.base_offset != base) {
-            return Err("has a batch at another offset than its place");
+            return Err("contains a batch with an unexpected base offset");
         }
         expected = batch.next_offset();
-        rest = rest.get(batch.len..).ok_or("ends inside a batch")?;
+        rest = rest.get(batch.len..).ok_or("ends with a truncated batch")?;
     }
-    if expected == next { Ok(()) } else { Err("does not end at its last offset") }
+    if expected == next { Ok(()) } else { Err("does not end at the expected offset") }
 }
 
-/// Whether no producer compressed any of these whole batches.
+/// Returns whether all batches in `bytes` are uncompressed.
 pub(crate) fn are_plain(mut bytes: &[u8]) -> bool {
     while let Ok(batch) = BatchHeader::parse(bytes) {
         if batch.compression() != Compression::None {
@@ -42,7 +44,7 @@ pub(crate) mod tests {
     use super::*;
     use sakia_protocol::batch::HEADER_LEN;
 
-    /// A batch with a valid header but no valid CRC, and `body` bytes after the header.
+    /// Builds a batch with a valid header, an invalid CRC and `body` bytes after the header.
     pub(crate) fn batch(base: i64, records: i32, epoch: i32, body: usize) -> Vec<u8> {
         let mut bytes = vec![0; HEADER_LEN + body];
         let length = i32::try_from(bytes.len() - 12).unwrap();
@@ -62,19 +64,19 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn whole_batches_of_one_epoch_pass_and_gaps_between_them_too() {
+    fn accepts_whole_batches_of_one_epoch_with_offset_gaps() {
         let bytes = [batch(10, 5, 4, 20), batch(15, 1, 4, 0), batch(20, 2, 4, 7)].concat();
         assert_eq!(checked(&bytes, 10..22), Ok(()));
     }
 
     #[test]
-    fn a_slice_over_an_epoch_end_is_refused() {
+    fn rejects_slice_that_spans_leader_epochs() {
         let bytes = [batch(10, 5, 4, 20), batch(15, 1, 5, 0)].concat();
-        assert_eq!(checked(&bytes, 10..16), Err("has a batch of another leader epoch"));
+        assert_eq!(checked(&bytes, 10..16), Err("contains a batch from another leader epoch"));
     }
 
     #[test]
-    fn offsets_must_fit_the_slice() {
+    fn rejects_offsets_that_do_not_match_the_slice() {
         let bytes = [batch(10, 5, 4, 20), batch(15, 1, 4, 0)].concat();
         assert!(checked(&bytes, 9..16).is_err());
         assert!(checked(&bytes, 10..17).is_err());
@@ -85,7 +87,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn every_cut_inside_a_batch_is_refused() {
+    fn rejects_truncated_batch() {
         let bytes = batch(10, 5, 4, 20);
         for end in 1..bytes.len() {
             assert!(checked(&bytes[..end], 10..15).is_err(), "{end}");

@@ -1,8 +1,11 @@
-//! Compression of slices inside an object. Pure.
+//! Compresses and decompresses the slices of a WAL object.
 //!
-//! Path: a frozen plan → [`shrink`] → [`crate::frozen`]; a follower's GET → [`expand`] → its log.
-//! Invariant: `expand` gives the bytes that `shrink` took, and never more than the manifest says: logs hold what producers sent.
-//! Cost: milliseconds of processor time per MiB, so both run beside the shards (`sakia_io::blocking`).
+//! The leader calls [`compress_plan`] before an upload, and a follower calls [`decompress_slice`] after a download.
+//! Decompression restores exactly the original bytes and never produces more than the manifest declares, so logs
+//! contain the batches as producers sent them.
+//!
+//! Both functions take milliseconds of CPU time per MiB, so callers run them outside the shard threads
+//! (`sakia_io::blocking`).
 
 use std::borrow::Cow;
 
@@ -14,13 +17,15 @@ use crate::limits::{COMPRESSED_BYTES_MIN, OBJECT_BYTES_MAX};
 use crate::object::SliceHeader;
 use crate::pack::{FrozenPlan, PlannedSlice};
 
-/// Whether any slice is to be compressed.
+/// Returns whether any slice of `plan` is eligible for compression.
 #[must_use]
 pub fn is_wanted(plan: &FrozenPlan) -> bool {
     plan.slices.iter().any(is_worth_it)
 }
 
-/// Compresses slices whose topic wants it, where that saves a tenth at least. Lent bytes of the others stay lent.
+/// Compresses each eligible slice with the codec that is configured for its topic.
+///
+/// The compressed form is used only if it is at least 10% smaller. Other slices keep sharing their original buffers.
 pub fn shrink(plan: &mut FrozenPlan) {
     for slice in plan.slices.iter_mut().filter(|slice| is_worth_it(slice)) {
         let raw = match &slice.parts[..] {
@@ -34,7 +39,8 @@ pub fn shrink(plan: &mut FrozenPlan) {
     }
 }
 
-/// Its producers compressed none of it, and it is neither too short nor one long range (`OBJECT_BYTES_MAX`).
+/// A slice is eligible if its topic has a codec configured, none of its batches is already compressed, and its length
+/// is between `COMPRESSED_BYTES_MIN` and `OBJECT_BYTES_MAX`.
 fn is_worth_it(slice: &PlannedSlice) -> bool {
     let fits = |length| (COMPRESSED_BYTES_MIN..=OBJECT_BYTES_MAX).contains(&length);
     slice.wanted != Compression::None
@@ -42,17 +48,21 @@ fn is_worth_it(slice: &PlannedSlice) -> bool {
         && slice.parts.iter().all(|part| batches::are_plain(part))
 }
 
-/// The record bytes of a slice; those that are not compressed are not copied.
+/// Returns the record batches of a slice, decompressing them if necessary. An uncompressed slice is not copied.
 ///
 /// # Errors
-/// What is wrong with the stored bytes.
+/// A description of the problem if `stored` cannot be decompressed or does not have the declared length afterwards.
 pub fn expand(header: &SliceHeader, stored: Bytes) -> Result<Bytes, String> {
     if header.codec == Compression::None {
         return Ok(stored);
     }
     let length = usize::try_from(header.raw_length).expect("u32 fits usize");
     let raw = decompress(header.codec, &stored, length).map_err(|error| error.to_string())?;
-    if raw.len() == length { Ok(raw.into()) } else { Err(format!("{} bytes of {length} came out", raw.len())) }
+    if raw.len() == length {
+        Ok(raw.into())
+    } else {
+        Err(format!("decompressed to {} bytes, expected {length}", raw.len()))
+    }
 }
 
 #[cfg(test)]
@@ -65,7 +75,7 @@ mod tests {
 
     const BODY: usize = 4000;
 
-    /// Three partitions of one object, and their record bytes.
+    /// Builds an object with three partitions, and returns it with the uncompressed bytes of each slice.
     fn object(codec: Compression) -> (FrozenObject, Vec<Vec<u8>>) {
         let mut ranges = vec![
             range(key(1, 0), 0..2, BODY),
@@ -87,11 +97,15 @@ mod tests {
     }
 
     #[test]
-    fn followers_get_what_producers_sent_and_the_bucket_less() {
+    fn compression_shrinks_object_and_restores_original_batches() {
         for codec in [Compression::Lz4, Compression::Zstd] {
             let (object, raw) = object(codec);
             let codecs: Vec<_> = object.slices().iter().map(|slice| slice.header.codec).collect();
-            assert_eq!(codecs, [codec, Compression::None, Compression::None], "one is short, one does not want it");
+            assert_eq!(
+                codecs,
+                [codec, Compression::None, Compression::None],
+                "the second slice is too short and the third has no codec configured"
+            );
             let header = object.slices()[0].header;
             assert!(header.end - header.start < u64::from(header.raw_length) / 4);
             let slices = open_object(&whole(&object), &joined(&object)).expect("valid");
@@ -101,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn every_damaged_byte_of_a_compressed_object_is_noticed() {
+    fn detects_every_corrupt_byte_of_compressed_object() {
         let (object, _) = object(Compression::Zstd);
         let bytes = joined(&object);
         for position in 0..bytes.len() {
@@ -112,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_that_expands_to_another_length_is_refused() {
+    fn rejects_slice_with_wrong_decompressed_length() {
         let (object, _) = object(Compression::Lz4);
         let header = object.slices()[0].header;
         let place = |at: u64| usize::try_from(at).unwrap();
@@ -125,10 +139,10 @@ mod tests {
     }
 
     #[test]
-    fn what_producers_compressed_or_does_not_shrink_is_left_alone() {
+    fn skips_precompressed_and_incompressible_slices() {
         let mut compressed = range(key(1, 0), 0..1, BODY);
         let mut bytes = compressed.bytes.to_vec();
-        // The lower byte of the attributes holds the codec.
+        // The codec is in the low byte of the batch attributes.
         bytes[22] = Compression::Zstd.bits();
         compressed.crc32c = crc32c::crc32c(&bytes);
         compressed.bytes = bytes.into();
@@ -148,6 +162,6 @@ mod tests {
         let mut plan = plan(vec![random]);
         let lent = plan.slices[0].parts[0].clone();
         shrink(&mut plan);
-        assert_eq!(plan.slices[0].parts[0].as_ptr(), lent.as_ptr(), "sent from where it lies");
+        assert_eq!(plan.slices[0].parts[0].as_ptr(), lent.as_ptr(), "the original buffer must not be copied");
     }
 }

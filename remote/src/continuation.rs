@@ -1,11 +1,14 @@
-//! Which slices of the bucket continue a log (Rule: R20). Pure.
+//! Selects the slices in the remote WAL that extend a local log past its log end offset (R20).
 //!
-//! Path: heads of objects, newest first in a stream → [`Search::offer`] → [`Search::chain`] → one GET per slice.
+//! The caller reads object heads from newest to oldest, passes the partition's slices to [`SliceScan::offer`], and then
+//! downloads the slices that [`SliceScan::into_chain`] returns. This module performs no I/O.
 //!
-//! Invariant: the slices of a chain are of one leader epoch, the log's last, and each begins where the one before it ends; the
-//! first begins at or below the log's end. A later epoch is not entered: a manifest does not say where an epoch began, so its
-//! slices may stand on records that this log does not have. One leadership writes one stream, and epochs grow along the streams
-//! of a broker (R2): so a search goes back only as far as it must.
+//! All slices of a chain belong to the last leader epoch of the log. They are contiguous, and the first one starts at
+//! or below the log end offset. A chain never crosses into a later epoch: manifests do not record where an epoch
+//! started, so slices of a later epoch may follow records that this log does not have.
+//!
+//! Each leader epoch is written to one stream, and epochs increase along a broker's streams (R2), which lets the scan
+//! stop early.
 
 use std::collections::BTreeMap;
 
@@ -15,27 +18,27 @@ use crate::key::ObjectPlace;
 use crate::limits::SEARCH_SLICES_MAX;
 use crate::object::SliceHeader;
 
-/// A slice, and the object it lies in.
+/// A slice together with the location of the object that contains it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PlacedSlice {
-    /// Which object.
+    /// The bucket and key of the object.
     pub object: ObjectPlace,
-    /// Its number in the object.
+    /// The index of the slice in the object's manifest.
     pub number: usize,
-    /// Offsets, epoch, positions.
+    /// The manifest entry of the slice.
     pub header: SliceHeader,
 }
 
-/// Whether older objects of a broker may hold more.
+/// Indicates whether a scan must continue with a broker's older objects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Older {
-    /// They may.
+    /// Older objects may contain needed slices.
     Matter,
-    /// What continues the log begins here, or does not exist there.
+    /// Older objects cannot contain needed slices.
     DoNotMatter,
 }
 
-/// The search for what continues one log.
+/// The state of a scan for slices that extend one log.
 #[derive(Clone, Debug)]
 pub struct Search {
     end: Offset,
@@ -46,13 +49,14 @@ pub struct Search {
 }
 
 impl Search {
-    /// A search for a log that ends at `end`, whose last record has `epoch`; `None` if it has no record.
+    /// Starts a scan for a log with log end offset `end`. `epoch` is the leader epoch of its last record, or `None` if
+    /// the log is empty.
     #[must_use]
     pub fn new(end: Offset, epoch: Option<LeaderEpoch>) -> Self {
         Self { end, epoch, slices: BTreeMap::new(), has_found: false, is_over: false }
     }
 
-    /// Takes a slice of the partition, those of one broker from the newest back.
+    /// Adds a slice of the partition. The slices of each broker must be offered from newest to oldest.
     pub fn offer(&mut self, object: &ObjectPlace, number: usize, header: &SliceHeader) -> Older {
         match self.epoch {
             Some(epoch) if header.leader_epoch < epoch => {
@@ -68,7 +72,7 @@ impl Search {
             let placed = PlacedSlice { object: object.clone(), number, header: *header };
             self.slices.insert((header.leader_epoch, header.base), placed);
             if self.slices.len() > SEARCH_SLICES_MAX {
-                // The one furthest ahead: a later search finds it again.
+                // Drop the slice with the highest offsets. A later scan will find it again.
                 self.slices.pop_last();
             }
         }
@@ -77,25 +81,28 @@ impl Search {
         if connects { Older::DoNotMatter } else { Older::Matter }
     }
 
-    /// Whether a slice of the log's last epoch was found: then no other broker has any.
+    /// Returns whether a slice of the log's last leader epoch was seen. If so, no other broker has slices of that
+    /// epoch.
     #[must_use]
     pub fn has_found(&self) -> bool {
         self.has_found
     }
 
-    /// Whether something was found that the log lacks, whether or not it continues it yet.
+    /// Returns whether any slice beyond the log end offset was found, even if it is not yet contiguous with the log.
     #[must_use]
     pub fn has_slices(&self) -> bool {
         !self.slices.is_empty()
     }
 
-    /// Whether everything is known: neither older objects nor other brokers have any more.
+    /// Returns whether the scan is complete, meaning that neither older objects nor other brokers can have more slices.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.is_over
     }
 
-    /// The slices that continue the log, in their order. A log without records takes the newest epoch that begins at its end.
+    /// Returns the contiguous slices that extend the log, in offset order.
+    ///
+    /// For an empty log, the chain comes from the newest leader epoch that has a slice containing the log end offset.
     #[must_use]
     pub fn chain(mut self) -> Vec<PlacedSlice> {
         let reaches = |slice: &&PlacedSlice| slice.header.base <= self.end && self.end < slice.header.next;
@@ -134,7 +141,7 @@ mod tests {
         }
     }
 
-    /// Offers slices, newest first, until older ones do not matter. How many were looked at, and the chain.
+    /// Offers slices from newest to oldest until the scan stops. Returns the number of slices offered and the chain.
     fn found(end: i64, epoch: Option<i32>, newest_first: &[(i32, i64, i64)]) -> (usize, Vec<(i64, i64)>) {
         let mut search = Search::new(Offset::new(end), epoch.map(LeaderEpoch::new));
         let mut looked = 0;
@@ -150,23 +157,27 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_goes_from_the_end_of_the_log_on_and_the_search_goes_no_further_back() {
+    fn chain_starts_at_log_end_offset_and_scan_stops_there() {
         let stream = [(4, 90, 95), (3, 30, 40), (3, 20, 30), (3, 10, 20), (3, 0, 10), (2, 0, 5)];
         assert_eq!(found(20, Some(3), &stream), (3, vec![(20, 30), (30, 40)]));
-        assert_eq!(found(25, Some(3), &stream), (3, vec![(20, 30), (30, 40)]), "its first batches are there already");
+        assert_eq!(
+            found(25, Some(3), &stream),
+            (3, vec![(20, 30), (30, 40)]),
+            "the log already has the first batches of the slice"
+        );
         assert_eq!(found(40, Some(3), &stream), (2, vec![]), "nothing is missing");
         assert_eq!(found(0, Some(3), &stream).1.len(), 4);
     }
 
     #[test]
-    fn a_hole_ends_the_chain_and_another_epoch_is_not_entered() {
+    fn chain_stops_at_gap_and_at_epoch_change() {
         assert_eq!(found(10, Some(3), &[(3, 30, 40), (3, 20, 30), (3, 5, 15), (3, 0, 5)]).1, [(5, 15)]);
         assert_eq!(found(10, Some(3), &[(4, 20, 30), (4, 10, 20), (3, 5, 10)]), (3, vec![]));
-        assert_eq!(found(10, Some(3), &[(2, 10, 20), (2, 0, 10)]), (1, vec![]), "older epochs end the search");
+        assert_eq!(found(10, Some(3), &[(2, 10, 20), (2, 0, 10)]), (1, vec![]), "an older epoch ends the scan");
     }
 
     #[test]
-    fn a_search_is_over_when_no_older_object_and_no_other_broker_can_have_more() {
+    fn scan_is_complete_when_no_older_object_or_other_broker_can_have_more() {
         let is_over = |epoch: Option<i32>, newest_first: &[(i32, i64, i64)]| {
             let mut search = Search::new(Offset::new(20), epoch.map(LeaderEpoch::new));
             let object = ObjectPlace { bucket: 0, key: ObjectKey::new("o") };
@@ -177,14 +188,14 @@ mod tests {
         };
         assert!(is_over(Some(3), &[(3, 30, 40), (3, 20, 30)]));
         assert!(is_over(Some(3), &[(3, 10, 20)]), "nothing is missing");
-        assert!(is_over(Some(3), &[(3, 30, 40), (2, 0, 10)]), "the rest was never put");
-        assert!(!is_over(Some(3), &[(4, 40, 50), (3, 30, 40)]), "what lies before may follow");
-        assert!(!is_over(Some(3), &[(2, 0, 10)]), "another broker led in that epoch");
-        assert!(!is_over(None, &[(3, 10, 30)]), "another one may have led later");
+        assert!(is_over(Some(3), &[(3, 30, 40), (2, 0, 10)]), "the missing range was never uploaded");
+        assert!(!is_over(Some(3), &[(4, 40, 50), (3, 30, 40)]), "older objects may hold the missing range");
+        assert!(!is_over(Some(3), &[(2, 0, 10)]), "another broker was the leader in that epoch");
+        assert!(!is_over(None, &[(3, 10, 30)]), "another broker may have been the leader in a later epoch");
     }
 
     #[test]
-    fn an_empty_log_takes_the_newest_epoch_that_begins_at_its_end() {
+    fn empty_log_uses_newest_epoch_that_covers_its_end_offset() {
         let stream = [(5, 8, 9), (4, 3, 8), (4, 0, 3), (3, 2, 7), (3, 0, 2)];
         assert_eq!(found(0, None, &stream), (5, vec![(0, 3), (3, 8)]));
         assert_eq!(found(0, None, &[(4, 3, 8)]).1, []);

@@ -1,9 +1,10 @@
-//! Attempts and bytes turned into dollars. Pure.
+//! Converts request and byte counts into estimated costs in US dollars.
 //!
-//! Path: [`Usage`] (counts of requests by purpose, bytes between zones) → [`Prices::bill`] → dollars beside the counts, and the
-//! budget of [`ceiling`]. Prices are settings: they differ by region and change, so each list says whose, from where and when.
-//! What a load would cost is in [`model`].
-//! Invariant: a cost is a sum over counts; counting is exact, pricing is the only estimate.
+//! [`Prices::costs`] prices a broker's [`Usage`]. The result is exported as metrics and feeds the monthly budget of the
+//! PUT rate limiter. The [`model`] module estimates the cost of a hypothetical workload.
+//!
+//! Counts are exact, so prices are the only source of error. Prices vary by region and over time, so they are
+//! configurable and each price list records its source and date.
 
 pub mod ceiling;
 pub mod model;
@@ -13,32 +14,32 @@ use std::time::Duration;
 
 use crate::store::{Purpose, StoreCounters, StoreCounts, Verb};
 
-/// Bytes by which stores and networks charge.
+/// Bytes per GiB, the unit in which storage and network transfer are billed.
 pub const GIB: f64 = 1024.0 * 1024.0 * 1024.0;
 
-/// A month has 720 hours.
+/// Seconds in a billing month of 720 hours.
 const MONTH_SECONDS: f64 = 720.0 * 3600.0;
 
-/// What a store and a cloud network charge, in US dollars.
+/// A price list for an object store and for cross-zone traffic, in US dollars.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Prices {
-    /// Whose prices, where they were read, and when.
+    /// The product that these prices apply to, where they were published, and their date.
     pub source: Cow<'static, str>,
-    /// Per 1000 puts; lists cost the same.
+    /// Price per 1,000 PUT or LIST requests.
     pub puts_1000: f64,
-    /// Per 1000 gets; heads cost the same.
+    /// Price per 1,000 GET or HEAD requests.
     pub gets_1000: f64,
-    /// Per GiB written.
+    /// Price per GiB uploaded.
     pub written_gib: f64,
-    /// Per GiB read.
+    /// Price per GiB downloaded.
     pub read_gib: f64,
-    /// Per GiB kept for a month.
+    /// Price per GiB stored for one month.
     pub kept_gib_month: f64,
-    /// Per GiB from one zone to another, both directions charged.
+    /// Price per GiB transferred between zones, including the charges on both sides.
     pub cross_zone_gib: f64,
 }
 
-/// S3 Express One Zone.
+/// List prices of S3 Express One Zone.
 pub const S3_EXPRESS_ONE_ZONE: Prices = Prices {
     source: Cow::Borrowed("S3 Express One Zone us-east-1, aws.amazon.com/s3/pricing, 2025-04"),
     puts_1000: 0.00113,
@@ -49,7 +50,7 @@ pub const S3_EXPRESS_ONE_ZONE: Prices = Prices {
     cross_zone_gib: 0.02,
 };
 
-/// S3 Standard.
+/// List prices of S3 Standard.
 pub const S3_STANDARD: Prices = Prices {
     source: Cow::Borrowed("S3 Standard us-east-1, aws.amazon.com/s3/pricing, 2025-04"),
     puts_1000: 0.005,
@@ -60,23 +61,23 @@ pub const S3_STANDARD: Prices = Prices {
     cross_zone_gib: 0.02,
 };
 
-/// What a broker pays for.
+/// A category in the cost breakdown of a broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cause {
-    /// Requests to the bucket, and the bytes of their objects.
+    /// Object store requests with the given purpose, including the bytes that they transfer.
     Requests(Purpose),
-    /// Objects of the log for as long as they are kept.
+    /// Storage of WAL objects.
     Kept,
-    /// Segments in the slow store, for as long as they are kept.
+    /// Storage of segments in tiered storage.
     TierKept,
-    /// What followers in other zones ask and are answered, without records.
+    /// Cross-zone replica fetch requests and responses, excluding record bytes.
     Control,
-    /// Records sent to followers in other zones: in fallback, and of topics without the object path.
+    /// Record bytes sent to followers in other zones, during fallback or for topics that do not use the remote WAL.
     Records,
 }
 
 impl Cause {
-    /// Name in metrics; that of requests is the name of their purpose.
+    /// Returns the metric label value. Request costs use the label of their [`Purpose`].
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -89,32 +90,37 @@ impl Cause {
     }
 }
 
-/// Objects that confirm acks=all: they are kept until their records are deleted, so only time tells what that costs.
+/// Storage usage of the WAL objects that acknowledge `acks=all` writes.
+///
+/// These objects are retained until their records are deleted, so their storage cost is measured instead of being
+/// derived from a retention time.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Confirming {
-    /// Bytes of all that were sent.
+    /// Total bytes uploaded.
     pub sent_bytes: u64,
-    /// Bytes that stood, times the seconds for which they did.
+    /// Stored bytes integrated over time, in byte-seconds.
     pub byte_seconds: f64,
 }
 
-/// What one broker has used so far.
+/// The billable usage of one broker so far.
 #[derive(Clone, Debug)]
 pub struct Usage {
-    /// Its requests to the bucket.
+    /// Object store request counters.
     pub requests: StoreCounters,
-    /// How long objects are kept that age deletes.
+    /// The retention time of WAL objects that are deleted by age.
     pub retention: Duration,
-    /// The others.
+    /// Usage of sequenced WAL objects, which are not deleted by age.
     pub confirming: Confirming,
-    /// Bytes to and from followers in other zones, without records.
+    /// Bytes exchanged with followers in other zones, excluding record bytes.
     pub control_bytes: u64,
-    /// Record bytes to followers in other zones.
+    /// Record bytes sent to followers in other zones.
     pub record_bytes: u64,
 }
 
 impl Prices {
-    /// Dollars by cause. The slow store of tiered storage is another one, with other prices.
+    /// Returns the cost of the remote WAL and of replication by category, in dollars.
+    ///
+    /// Tiered storage uses a different store with its own prices; see [`Self::tiered_costs`].
     #[must_use]
     pub fn bill(&self, usage: &Usage) -> Vec<(Cause, f64)> {
         let of = |purpose| usage.requests.counts_for(purpose);
@@ -128,15 +134,16 @@ impl Prices {
         requests.chain(others).collect()
     }
 
-    /// Dollars by cause for the slow store, of which these are the prices: its requests so far, and the bytes that stood there times the seconds
-    /// for which they did.
+    /// Returns the cost of tiered storage by category, in dollars. `self` must be the price list of the tiered store.
+    ///
+    /// `byte_seconds` is the number of stored bytes integrated over time.
     #[must_use]
     pub fn tier_bill(&self, requests: &StoreCounters, byte_seconds: f64) -> [(Cause, f64); 3] {
         let of = |purpose| (Cause::Requests(purpose), self.requests(&requests.counts_for(purpose)));
         [of(Purpose::Tier), of(Purpose::TierRead), (Cause::TierKept, self.kept_seconds(byte_seconds))]
     }
 
-    /// Dollars for requests and object bytes.
+    /// Returns the cost of the given requests and the bytes that they transferred, in dollars.
     #[must_use]
     pub fn requests(&self, counts: &StoreCounts) -> f64 {
         let gets = count(counts.attempts(Verb::Get) + counts.attempts(Verb::Head));
@@ -146,13 +153,14 @@ impl Prices {
             + count(counts.received_bytes) / GIB * self.read_gib
     }
 
-    /// Dollars for so many puts, without their bytes.
+    /// Returns the cost of `puts` PUT requests in dollars, excluding transfer charges.
     #[must_use]
     pub fn puts(&self, puts: u64) -> f64 {
         count(puts) / 1000.0 * self.puts_1000
     }
 
-    /// Dollars for bytes sent to another zone: what classic replication pays, and fallback too.
+    /// Returns the cost of sending `bytes` to another zone, in dollars. Direct replication and fallback incur this
+    /// cost.
     #[must_use]
     pub fn cross_zone(&self, bytes: u64) -> f64 {
         count(bytes) / GIB * self.cross_zone_gib
@@ -168,22 +176,22 @@ impl Prices {
         byte_seconds / GIB * self.kept_gib_month / MONTH_SECONDS
     }
 
-    /// Dollars for bytes kept for so long.
+    /// Returns the cost of storing `bytes` for `retention`, in dollars.
     #[must_use]
     pub fn kept(&self, bytes: u64, retention: Duration) -> f64 {
         count(bytes) / GIB * self.kept_gib_month * retention.as_secs_f64() / MONTH_SECONDS
     }
 }
 
-/// Billionths of a dollar, as counters hold them.
+/// Converts dollars to billionths of a dollar, the unit of the cost counters.
 #[must_use]
 pub fn billionths(dollars: f64) -> u64 {
-    // Exact up to nine million dollars; beyond the range of the type the nearest value is taken.
+    // The result is exact up to nine million dollars. The cast saturates outside the range of `u64`.
     (dollars * 1e9).round() as u64
 }
 
 fn count(value: u64) -> f64 {
-    // Halves convert exactly; a sum above 2^53 loses its last bits, far below a cent.
+    // Each half converts exactly. A sum above 2^53 loses low bits, which are worth far less than a cent.
     let high = u32::try_from(value >> 32).expect("upper half");
     let low = u32::try_from(value & 0xffff_ffff).expect("lower half");
     f64::from(high) * 4_294_967_296.0 + f64::from(low)
@@ -195,7 +203,7 @@ mod tests {
     use crate::store::{StatusClass, StoreCounters};
 
     #[test]
-    fn a_million_express_puts_cost_a_dollar_thirteen_and_retries_cost_too() {
+    fn express_puts_are_priced_per_attempt_including_retries() {
         let counters = StoreCounters::default();
         for _ in 0..999 {
             counters.attempt(Verb::Put, StatusClass::Success);
@@ -206,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn every_request_is_in_one_line_of_the_bill_and_deletes_are_free() {
+    fn each_request_is_in_one_category_and_deletes_are_free() {
         let requests = StoreCounters::default();
         requests.attempt(Verb::Put, StatusClass::Success);
         requests.sent(1 << 30);
@@ -234,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_that_confirm_are_paid_for_as_long_as_they_stand() {
+    fn sequenced_objects_are_priced_by_byte_seconds() {
         let requests = StoreCounters::default();
         requests.sent(3 << 30);
         let confirming = Confirming { sent_bytes: 2 << 30, byte_seconds: GIB * MONTH_SECONDS };
@@ -245,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slow_store_has_its_own_lines_and_prices() {
+    fn tiered_storage_has_its_own_categories_and_prices() {
         let requests = StoreCounters::default();
         requests.counting(Purpose::Tier).attempt(Verb::Put, StatusClass::Success);
         requests.counting(Purpose::TierRead).attempt(Verb::Get, StatusClass::ServerError);
@@ -255,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gib_between_zones_costs_two_cents_and_one_kept_for_a_month_its_price() {
+    fn prices_cross_zone_transfer_and_storage_per_gib() {
         assert!((S3_STANDARD.cross_zone(1 << 30) - 0.02).abs() < 1e-12);
         assert!((S3_STANDARD.kept(1 << 30, Duration::from_secs(720 * 3600)) - 0.023).abs() < 1e-12);
     }

@@ -1,11 +1,12 @@
-//! A partition's committed log, out of the slices of the bucket. Pure.
+//! Reassembles the committed log of a partition from WAL slices, for consumers that read the bucket directly.
 //!
-//! Path: slices, about in the order in which they were written → [`Assembly::offer`] → [`Assembly::take`] → whoever reads the
-//! bucket without a broker between; what no object holds is an [`Assembly::gap`], and only brokers have it.
+//! The caller passes slices to [`LogAssembler::offer`] in roughly the order in which they were written, and collects
+//! batches with [`LogAssembler::next_batches`]. [`LogAssembler::skip_gap`] reports offsets that no object contains,
+//! which must be fetched from a broker. The output is contiguous apart from those gaps. This module performs no I/O.
 //!
-//! Rule: R25. Nothing is passed on at or above the high watermark that a broker of the current leader epoch told, and of each
-//! leadership nothing beyond the offset where it ended in that broker's log: objects also hold what a later leader never had.
-//! Invariant: what is taken goes on without a gap from what was taken or skipped before.
+//! WAL objects can contain records that a later leader never had. The assembler therefore returns nothing at or above
+//! the high watermark, and nothing beyond the end offset of its leader epoch, both as reported by a broker in the
+//! current leader epoch (R25).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,30 +18,31 @@ use sakia_protocol::ids::{LeaderEpoch, Offset};
 
 use crate::get::SliceBytes;
 
-/// What a broker of the current leader epoch says of a partition's log.
+/// The committed range of a partition, as reported by a broker in the current leader epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Committed {
-    /// Where reading begins.
+    /// The first offset to read.
     pub start: Offset,
-    /// Where it ends.
+    /// The offset at which reading stops (exclusive).
     pub high_watermark: Offset,
-    /// Leaderships that wrote something, ascending, each with the offset at which it ended.
+    /// The leader epochs that contain records, in ascending order, each with its end offset.
     pub epochs: Vec<(LeaderEpoch, Offset)>,
 }
 
 impl Committed {
-    /// Whether a later word on the same log goes on where this one ends: nothing of it was cut.
+    /// Returns whether `later`, a newer report for the same partition, still contains this range, meaning that none of
+    /// it was truncated.
     #[must_use]
     pub fn is_begun_by(&self, later: &Self) -> bool {
         let kept = |(epoch, end): &(LeaderEpoch, Offset)| {
             let end = (*end).min(self.high_watermark);
-            // What retention deleted took its epochs with it.
+            // An epoch that retention has deleted entirely is no longer reported.
             end <= later.start || later.of(*epoch).is_some_and(|now| now.end >= end)
         };
         later.high_watermark >= self.high_watermark && self.epochs.iter().all(kept)
     }
 
-    /// The offsets that a leadership wrote and that are committed; `None` if there are none.
+    /// Returns the committed offsets of `epoch`, or `None` if it has none.
     fn of(&self, epoch: LeaderEpoch) -> Option<Range<Offset>> {
         let place = self.epochs.binary_search_by_key(&epoch, |(known, _)| *known).ok()?;
         let start = place.checked_sub(1).map_or(Offset::ZERO, |before| self.epochs[before].1);
@@ -50,7 +52,7 @@ impl Committed {
     }
 }
 
-/// One partition's log as it is put together.
+/// Orders the slices of one partition and yields their committed batches.
 #[derive(Clone, Debug)]
 pub struct Assembly {
     committed: Committed,
@@ -60,25 +62,26 @@ pub struct Assembly {
 }
 
 impl Assembly {
-    /// Nothing was read yet.
+    /// Creates an assembler positioned at the start of the committed range.
     #[must_use]
     pub fn new(committed: Committed) -> Self {
         Self { position: committed.start, committed, waiting: BTreeMap::new(), waiting_bytes: 0 }
     }
 
-    /// Whether everything that is committed was passed on.
+    /// Returns whether the position has reached the high watermark.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.position >= self.committed.high_watermark
     }
 
-    /// Bytes that wait for what stands before them.
+    /// Returns the size of the slices that are buffered until earlier offsets arrive.
     #[must_use]
     pub fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }
 
-    /// Takes a slice of the partition; one that is not committed, or passed on already, is dropped.
+    /// Buffers a slice of the partition. Slices that are uncommitted or entirely below the current position are
+    /// dropped.
     pub fn offer(&mut self, slice: SliceBytes) {
         let header = &slice.header;
         let Some(committed) = self.committed.of(header.leader_epoch) else { return };
@@ -91,12 +94,13 @@ impl Assembly {
         }
     }
 
-    /// The next whole batches. Call until `None`.
+    /// Returns the next contiguous run of whole batches. Call this method until it returns `None`.
     pub fn take(&mut self) -> Option<Bytes> {
         while let Some(first) = self.waiting.first_entry().filter(|first| *first.key() <= self.position) {
             let slice = first.remove();
             self.waiting_bytes -= slice.bytes.len();
-            let end = self.committed.of(slice.header.leader_epoch).expect("it was offered").end;
+            let end =
+                self.committed.of(slice.header.leader_epoch).expect("only slices of committed epochs are buffered").end;
             let (mut from, mut to) = (0, 0);
             for batch in headers(&slice.bytes) {
                 let (next, after) = (batch.header.next_offset(), batch.position + batch.bytes.len());
@@ -116,7 +120,8 @@ impl Assembly {
         None
     }
 
-    /// Steps over what stands between the last batch taken and the next that waits, or the end: a broker has it.
+    /// Advances to the next buffered slice, or to the high watermark if there is none, and returns the skipped offsets.
+    /// The caller must fetch them from a broker.
     pub fn gap(&mut self) -> Option<Range<Offset>> {
         let next = self.waiting.keys().next().copied().unwrap_or(self.committed.high_watermark);
         let from = self.position;
@@ -134,11 +139,11 @@ mod tests {
     use crate::testing::key;
     use sakia_protocol::batch::Compression;
 
-    /// A slice of batches with two records each.
+    /// Builds a slice in which each batch has two records.
     fn slice(epoch: i32, offsets: Range<i64>) -> SliceBytes {
         let batches = offsets.clone().step_by(2).map(|base| batch(base, 2, epoch, 10));
         let bytes: Bytes = batches.collect::<Vec<_>>().concat().into();
-        let length = u32::try_from(bytes.len()).expect("short");
+        let length = u32::try_from(bytes.len()).expect("the slice length fits in u32");
         let header = SliceHeader {
             key: key(1, 0),
             leader_epoch: LeaderEpoch::new(epoch),
@@ -152,7 +157,7 @@ mod tests {
             codec: Compression::None,
             raw_length: length,
         };
-        check_slice(0, header, bytes).expect("it is right")
+        check_slice(0, header, bytes).expect("the slice is valid")
     }
 
     fn committed(start: i64, high_watermark: i64, epochs: &[(i32, i64)]) -> Committed {
@@ -160,18 +165,18 @@ mod tests {
         Committed { start: Offset::new(start), high_watermark: Offset::new(high_watermark), epochs }
     }
 
-    /// Offsets and epochs of the batches that can be taken now.
+    /// Drains the assembler and returns the base offset and leader epoch of each batch.
     fn taken(assembly: &mut Assembly) -> Vec<(i64, i32)> {
         let mut found = Vec::new();
         while let Some(bytes) = assembly.take() {
-            let epoch = |epoch: Option<LeaderEpoch>| epoch.expect("batches of a log have one").get();
+            let epoch = |epoch: Option<LeaderEpoch>| epoch.expect("appended batches have a leader epoch").get();
             found.extend(headers(&bytes).map(|b| (b.header.base_offset.get(), epoch(b.header.leader_epoch))));
         }
         found
     }
 
     #[test]
-    fn slices_are_put_in_order_and_end_at_the_high_watermark() {
+    fn orders_slices_and_stops_at_high_watermark() {
         let mut assembly = Assembly::new(committed(2, 10, &[(1, 14)]));
         assembly.offer(slice(1, 6..14));
         assert_eq!((taken(&mut assembly), assembly.waiting_bytes() > 0), (vec![], true));
@@ -183,8 +188,8 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_leader_never_had_is_not_passed_on() {
-        // Epoch 1 wrote up to 10, epoch 3 went on from 6; epoch 2 left nothing.
+    fn drops_records_that_diverge_from_current_leader() {
+        // Epoch 1 uploaded offsets up to 10, but epoch 3 started at offset 6. No record of epoch 2 survived.
         let mut assembly = Assembly::new(committed(0, 12, &[(1, 6), (3, 12)]));
         for stale in [slice(2, 4..8), slice(1, 0..10), slice(2, 6..12), slice(1, 8..12), slice(3, 6..12)] {
             assembly.offer(stale);
@@ -194,18 +199,18 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_was_cut_below_its_high_watermark_is_told_apart_from_one_that_went_on() {
+    fn distinguishes_truncated_log_from_extended_log() {
         let read = committed(0, 10, &[(1, 6), (2, 13)]);
         assert!(read.is_begun_by(&read));
         assert!(read.is_begun_by(&committed(0, 20, &[(1, 6), (2, 12), (3, 20)])));
-        assert!(read.is_begun_by(&committed(6, 20, &[(2, 12), (3, 20)])), "retention took the oldest");
+        assert!(read.is_begun_by(&committed(6, 20, &[(2, 12), (3, 20)])), "retention deleted the oldest epoch");
         assert!(!read.is_begun_by(&committed(0, 9, &[(1, 6), (2, 9)])));
         assert!(!read.is_begun_by(&committed(0, 20, &[(1, 6), (2, 8), (3, 20)])));
         assert!(!read.is_begun_by(&committed(0, 20, &[(1, 6), (3, 20)])));
     }
 
     #[test]
-    fn gaps_are_told_once_and_reading_goes_on_behind_them() {
+    fn reports_each_gap_once_and_continues_after_it() {
         let mut assembly = Assembly::new(committed(0, 20, &[(1, 20)]));
         assembly.offer(slice(1, 4..8));
         assert_eq!((taken(&mut assembly), assembly.gap()), (vec![], Some(Offset::ZERO..Offset::new(4))));

@@ -1,7 +1,7 @@
-//! A frozen object: everything that every attempt to put it sends. Pure.
+//! An immutable WAL object that is ready for upload.
 //!
-//! Path: [`crate::pack::FrozenPlan`] → here (name, head, positions) → [`crate::store::settled`] → references.
-//! Invariant: once built it never changes; each attempt and hedge sends exactly these bytes (Rule: R13).
+//! [`FrozenObject::new`] assigns the key, the head and the slice positions to a plan from the packer. The object never
+//! changes afterwards, so every retry and hedged request sends identical bytes (R13).
 
 use bytes::Bytes;
 use sakia_protocol::ids::{BrokerId, MetadataIndex};
@@ -12,37 +12,37 @@ use crate::pack::{BrokerSet, FrozenPlan, PlannedSlice};
 use crate::reference::ObjectReference;
 use crate::store::{CreateOnly, Put};
 
-/// What the broker adds to a plan: whose object it is and when it was made.
+/// The writer metadata that the broker adds to a plan to form an object.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
-    /// Random.
+    /// A random ID that is unique to this object.
     pub object_id: ObjectId,
-    /// Which bucket.
+    /// The index of the destination bucket.
     pub bucket: u8,
-    /// Who writes.
+    /// The stream of the broker process that writes the object.
     pub stream: StreamId,
-    /// Number in the stream.
+    /// The sequence number of the object in its stream.
     pub sequence: u64,
-    /// Wall clock.
+    /// The writer's wall-clock time, in milliseconds since the Unix epoch.
     pub created_at_ms: i64,
-    /// Controller log index applied.
+    /// The last metadata log index that the writer has applied.
     pub metadata_index: MetadataIndex,
 }
 
-/// Where a slice lies in its object, and who is told.
+/// A slice of a frozen object, with the routing information that is needed once the upload completes.
 #[derive(Clone, Debug)]
 pub struct FrozenSlice {
-    /// Offsets, positions, checksum.
+    /// The manifest entry of the slice.
     pub header: SliceHeader,
-    /// Generation of the partition on its shard when it was lent.
+    /// The generation of the partition when its shard enqueued the data.
     pub generation: u64,
-    /// Which shard lent it.
+    /// The shard that owns the partition.
     pub shard: usize,
-    /// Who will want it.
+    /// The followers that replicate the partition.
     pub followers: BrokerSet,
 }
 
-/// An object with name, head and lent bytes.
+/// A WAL object with its key, its encoded head and shared buffers of record batches.
 #[derive(Clone, Debug)]
 pub struct FrozenObject {
     key: ObjectKey,
@@ -53,7 +53,7 @@ pub struct FrozenObject {
 }
 
 impl FrozenObject {
-    /// Gives a plan its name, head and positions.
+    /// Builds the object for `plan` by assigning slice positions and encoding the head.
     #[must_use]
     pub fn new(space: &KeySpace, identity: Identity, plan: FrozenPlan) -> Self {
         let slices = place(&plan.slices);
@@ -65,11 +65,11 @@ impl FrozenObject {
             metadata_index: identity.metadata_index,
             slices: slices.iter().map(|slice| slice.header).collect(),
         });
-        let prelude = read_prelude(&head).expect("a head that was just written is valid");
+        let prelude = read_prelude(&head).expect("a newly encoded head is valid");
         let mut parts = vec![head];
         parts.extend(plan.slices.into_iter().flat_map(|slice| slice.parts));
         let length: u64 = parts.iter().map(|part| u64::try_from(part.len()).expect("usize fits u64")).sum();
-        assert_eq!(length, prelude.object_length, "the parts are as long as the object says");
+        assert_eq!(length, prelude.object_length, "the total length of the parts must match the prelude");
         let reference = ObjectReference {
             bucket: identity.bucket,
             broker: identity.stream.broker,
@@ -82,44 +82,45 @@ impl FrozenObject {
         Self { key: reference.key(space), object_id: identity.object_id, reference, parts, slices }
     }
 
-    /// Its name.
+    /// Returns the key of the object in its bucket.
     #[must_use]
     pub fn key(&self) -> &ObjectKey {
         &self.key
     }
 
-    /// Its random identity.
+    /// Returns the random ID that distinguishes this object from another writer's object with the same key.
     #[must_use]
     pub fn object_id(&self) -> ObjectId {
         self.object_id
     }
 
-    /// What replicas get.
+    /// Returns the reference that the leader sends to followers.
     #[must_use]
     pub fn reference(&self) -> ObjectReference {
         self.reference
     }
 
-    /// Prelude and manifest: also the value of the metadata topic's record.
+    /// Returns the encoded prelude and manifest. These bytes are also the value of the WAL metadata record.
     #[must_use]
     pub fn head(&self) -> &Bytes {
         self.parts.first().expect("the head is the first part")
     }
 
-    /// Slices in the order of their bytes.
+    /// Returns the slices in the order in which they appear in the object.
     #[must_use]
     pub fn slices(&self) -> &[FrozenSlice] {
         &self.slices
     }
 
-    /// Position after the last slice that `broker` wants; `None` if it wants none.
+    /// Returns the end position of the last slice that `broker` replicates, or `None` if there is no such slice.
     #[must_use]
     pub fn get_end(&self, broker: BrokerId) -> Option<u32> {
         let last = self.slices.iter().rfind(|slice| slice.followers.contains(&broker))?;
         Some(u32::try_from(last.header.end).expect("below OBJECT_LENGTH_MAX"))
     }
 
-    /// The request of one attempt. Cost: one reference count per part; no byte is copied.
+    /// Builds the create-only PUT request for one attempt. The request shares the object's buffers without copying
+    /// them.
     #[must_use]
     pub fn put(&self) -> Put {
         Put { key: self.key.clone(), parts: self.parts.clone(), create_only: CreateOnly::Yes }

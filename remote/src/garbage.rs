@@ -1,14 +1,15 @@
-//! Which objects a broker deletes, by age: its own, and one broker also those of brokers that are gone. Pure.
+//! Selects expired WAL objects for deletion.
 //!
-//! Path: finished objects and listings of older streams → here → delete requests of up to 1000 keys.
-//! Rule: R22. In `replica` mode an object is never the only copy of a record, so age alone decides
-//! (`remote.wal.retention.ms`); a reader that comes late gets 404 and falls back to bytes.
-//! - The running stream is remembered as age marks (one per second), not as names: a put whose outcome never became
-//!   known lies between two marks and is deleted with them. Their clock is the caller's, who takes one that is never set.
-//! - Streams of this broker's earlier epochs are found by listing and aged by the bucket's own clock; so are the streams of brokers
-//!   that are not active, by the one that [`cleaner`] picks (R23). That listing also finds what a store put only after its name was deleted.
+//! With `remote.wal.ack=replica`, an object is never the only copy of a record, so it can be deleted once it is older
+//! than `remote.wal.retention.ms` (R22). A follower that is too late receives a 404 and falls back to direct
+//! replication. No object is deleted before the retention time has passed. This module performs no I/O.
 //!
-//! Invariant: nothing is deleted before it is older than the retention.
+//! - The current stream is tracked as ranges of sequence numbers, one per second, rather than as keys. A PUT with an
+//!   unknown outcome falls into one of these ranges and is deleted with it. The caller supplies times from a monotonic
+//!   clock.
+//! - Streams from this broker's earlier broker epochs are found by listing, and aged by the bucket's timestamps. The
+//!   broker chosen by [`elect_collector`] does the same for the streams of inactive brokers (R23). Listing also finds
+//!   objects whose PUT completed after their key had been deleted.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -20,10 +21,10 @@ use crate::key::{KeySpace, ObjectKey, StreamId};
 use crate::limits::{AGE_MARKS_MAX, DELETE_KEYS_MAX};
 use crate::store::{ListedObject, Listing, More};
 
-/// Sequences are marked once per so many milliseconds.
+/// The time span covered by one [`AgeMark`], in milliseconds.
 const MARK_EVERY_MS: i64 = 1000;
 
-/// Sequences of the running stream, all of them begun no later than `newest_ms`.
+/// A range of sequence numbers of the current stream whose uploads all started at or before `newest_ms`.
 #[derive(Debug)]
 struct Mark {
     newest_ms: i64,
@@ -31,25 +32,25 @@ struct Mark {
     sequences: Range<u64>,
 }
 
-/// Ages of the running stream's objects.
+/// Tracks the age of the objects in the current stream and plans their deletion.
 #[derive(Debug)]
 pub struct Garbage {
     space: KeySpace,
     stream: StreamId,
     retention_ms: i64,
     marks: VecDeque<Mark>,
-    /// The marks have had all sequences below this one deleted.
+    /// All sequence numbers below this one have been deleted.
     deleted_below: u64,
 }
 
 impl Garbage {
-    /// Nothing yet to delete.
+    /// Creates a planner for a stream that has no objects yet.
     #[must_use]
     pub fn new(space: KeySpace, stream: StreamId, retention: Duration) -> Self {
         Self { space, stream, retention_ms: millis(retention), marks: VecDeque::new(), deleted_below: 0 }
     }
 
-    /// Notes that the put of `sequence` began or ended at `now_ms`. Sequences ascend; gaps are filled.
+    /// Records that the upload of `sequence` started or finished at `now_ms`. Skipped sequence numbers are tracked too.
     pub fn note(&mut self, sequence: u64, now_ms: i64) {
         let full = self.marks.len() >= AGE_MARKS_MAX;
         let Some(last) = self.marks.back_mut() else {
@@ -70,8 +71,9 @@ impl Garbage {
         }
     }
 
-    /// The oldest objects beyond the retention, at most one request's worth. They are forgotten when
-    /// [`Self::deleted`] says so.
+    /// Returns the oldest expired objects, limited to one delete request.
+    ///
+    /// The same objects are returned again until the caller reports success with [`Self::mark_deleted`].
     #[must_use]
     pub fn due(&self, now_ms: i64) -> Option<Deletion> {
         let mark = self.marks.front()?;
@@ -84,7 +86,7 @@ impl Garbage {
         Some(Deletion { keys: keys.collect(), stream: self.stream, through })
     }
 
-    /// Forgets what a deletion covered. One that was begun for an earlier stream says nothing of this one.
+    /// Stops tracking the objects of a completed deletion. A deletion that belongs to an earlier stream is ignored.
     pub fn deleted(&mut self, deletion: &Deletion) {
         if deletion.stream != self.stream {
             return;
@@ -99,8 +101,8 @@ impl Garbage {
         }
     }
 
-    /// What a listing for [`Self::sweep`] begins with: everybody's objects if this broker is the cleaner among the `active` ones,
-    /// else its own.
+    /// Returns the key prefix to list for [`Self::plan_orphan_deletion`]. It covers all brokers if this broker is the
+    /// elected collector, and only this broker otherwise.
     #[must_use]
     pub fn sweep_prefix(&self, active: &BTreeSet<BrokerId>) -> String {
         if cleaner(&self.space, active) == Some(self.stream.broker) {
@@ -110,7 +112,9 @@ impl Garbage {
         }
     }
 
-    /// What to do with one page of a listing. Streams that others look after are passed over: they hold thousands of pages.
+    /// Selects the expired orphans in one page of a listing, and the key after which to continue.
+    ///
+    /// The listing skips streams that are cleaned up in another way, because they can span thousands of pages.
     #[must_use]
     pub fn sweep(&self, page: &Listing, active: &BTreeSet<BrokerId>, now_ms: i64) -> Sweep {
         let is_left = |object: &&ListedObject| {
@@ -127,7 +131,8 @@ impl Garbage {
         Sweep { keys, next_after }
     }
 
-    /// The names around this object that are deleted without a listing, or by another broker; `None`: it is left over.
+    /// Returns a key prefix to skip if the object is deleted by another active broker or through this broker's age
+    /// marks. Returns `None` if the object is an orphan.
     fn tended(&self, (stream, sequence): (StreamId, u64), active: &BTreeSet<BrokerId>) -> Option<String> {
         if stream.broker != self.stream.broker {
             return active.contains(&stream.broker).then(|| self.space.broker_prefix(stream.broker));
@@ -137,28 +142,29 @@ impl Garbage {
     }
 }
 
-/// The one of the active brokers that deletes what brokers left that are not active, by rendezvous hashing: when another broker
-/// comes or goes, the task mostly stays where it is.
+/// Chooses the active broker that deletes the objects of inactive brokers.
+///
+/// Rendezvous hashing keeps the choice mostly stable when other brokers join or leave.
 #[must_use]
 pub fn cleaner(space: &KeySpace, active: &BTreeSet<BrokerId>) -> Option<BrokerId> {
     active.iter().copied().max_by_key(|broker| (crc32c::crc32c(space.broker_prefix(*broker).as_bytes()), *broker))
 }
 
-/// One delete request for the running stream.
+/// A batch of expired objects of the current stream, for one delete request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Deletion {
-    /// What to delete.
+    /// The keys to delete.
     pub keys: Vec<ObjectKey>,
     stream: StreamId,
     through: u64,
 }
 
-/// One delete request for what is left over, and where the listing goes on.
+/// The result of examining one page of a listing for orphaned objects.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sweep {
-    /// What to delete; may be empty.
+    /// The keys of the expired orphans. The list may be empty.
     pub keys: Vec<ObjectKey>,
-    /// Ask for the next page after this name; `None`: the sweep is done.
+    /// The key after which the next page starts, or `None` if the listing is complete.
     pub next_after: Option<ObjectKey>,
 }
 
@@ -182,13 +188,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_deleted_before_it_is_older_than_the_retention() {
+    fn deletes_nothing_before_retention_expires() {
         let mut garbage = garbage();
         for sequence in 0..100u64 {
             garbage.note(sequence, i64::try_from(sequence).unwrap() * 50);
         }
         assert_eq!(garbage.due(HOUR_MS), None);
-        // The first mark holds what began in the first second: 0..20, the newest at 950 ms.
+        // The first mark covers sequence numbers 0..20 from the first second. The newest started at 950 ms.
         assert_eq!(garbage.due(HOUR_MS + 950), None);
         let deletion = garbage.due(HOUR_MS + 951).expect("due");
         assert_eq!(deletion.keys.len(), 20);
@@ -198,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn sequences_of_unknown_outcome_are_deleted_with_their_neighbours() {
+    fn deletes_skipped_sequences_with_their_neighbours() {
         let mut garbage = garbage();
         garbage.note(0, 0);
         garbage.note(5, 2000);
@@ -211,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_that_ends_after_the_next_stream_has_begun_takes_nothing_out_of_that() {
+    fn ignores_completed_deletion_of_previous_stream() {
         let mut before = garbage();
         before.note(900, 0);
         let deletion = before.due(2 * HOUR_MS).expect("due");
@@ -219,12 +225,12 @@ mod tests {
         garbage.note(0, 2 * HOUR_MS);
         garbage.note(5, 2 * HOUR_MS + 2000);
         garbage.deleted(&deletion);
-        let due = garbage.due(4 * HOUR_MS).expect("its own objects go in their time");
+        let due = garbage.due(4 * HOUR_MS).expect("objects of the current stream still expire");
         assert_eq!(due.keys, [KeySpace::new("p", "i").wal_object(stream(1, 11), 0)]);
     }
 
     #[test]
-    fn a_request_has_at_most_its_bound_of_keys() {
+    fn limits_keys_per_delete_request() {
         let mut garbage = garbage();
         garbage.note(2500, 0);
         garbage.note(4999, 1);
@@ -245,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_takes_old_objects_of_own_earlier_epochs_and_of_brokers_that_are_not_active() {
+    fn deletes_expired_objects_of_earlier_epochs_and_inactive_brokers() {
         let space = KeySpace::new("p", "i");
         let strange = ListedObject { key: ObjectKey::new("p/i/wal/1/strange"), length: 1, modified_ms: 0 };
         let [old, young, own] = [listed(stream(1, 9), 0), listed(stream(1, 8), HOUR_MS), listed(stream(1, 10), 0)];
@@ -257,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_takes_what_was_put_after_its_name_was_deleted() {
+    fn deletes_object_uploaded_after_its_key_was_deleted() {
         let mut garbage = garbage();
         garbage.note(1, 0);
         garbage.note(2, HOUR_MS);
@@ -265,30 +271,30 @@ mod tests {
         let late = listed(stream(1, 10), 0);
         let marked = ListedObject { key: garbage.space.wal_object(stream(1, 10), 2), ..late };
         let sweep = |objects| garbage.sweep(&Listing { objects, more: More::Yes }, &brokers(&[1]), HOUR_MS + 1);
-        assert_eq!(sweep(vec![late.clone()]).next_after.as_ref(), Some(&late.key), "more of them may follow");
+        assert_eq!(sweep(vec![late.clone()]).next_after.as_ref(), Some(&late.key), "more late objects may follow");
         assert_eq!(sweep(vec![late.clone(), marked]).keys, [late.key]);
     }
 
     #[test]
-    fn a_listing_goes_on_behind_what_others_look_after() {
+    fn listing_skips_streams_that_are_cleaned_up_elsewhere() {
         let space = KeySpace::new("p", "i");
         let after = |last: StreamId| {
             let page = Listing { objects: vec![listed(last, 0)], more: More::Yes };
             garbage().sweep(&page, &brokers(&[1, 2]), 0).next_after.expect("there is more")
         };
-        assert_eq!(after(stream(1, 9)), space.wal_object(stream(1, 9), 1), "own and older: name by name");
-        assert_eq!(after(stream(3, 9)), space.wal_object(stream(3, 9), 1), "its broker is gone: name by name");
+        assert_eq!(after(stream(1, 9)), space.wal_object(stream(1, 9), 1), "an earlier epoch is not skipped");
+        assert_eq!(after(stream(3, 9)), space.wal_object(stream(3, 9), 1), "an inactive broker is not skipped");
         let behind_own = after(stream(1, 10));
         assert!(
             space.wal_object(stream(1, 10), u64::MAX) < behind_own && behind_own < space.wal_object(stream(1, 11), 0)
         );
         let behind_two = after(stream(2, 9));
         assert!(space.wal_object(stream(2, i64::MAX), u64::MAX) < behind_two);
-        assert!(behind_two < space.wal_object(stream(20, 0), 0), "names of 20 come after those of 2");
+        assert!(behind_two < space.wal_object(stream(20, 0), 0), "the keys of broker 20 sort after those of broker 2");
     }
 
     #[test]
-    fn one_active_broker_cleans_for_the_others_and_stays_when_another_goes() {
+    fn elects_one_collector_that_is_stable_when_other_brokers_leave() {
         let space = KeySpace::new("p", "i");
         let all = brokers(&[1, 2, 3, 4, 5]);
         let chosen = cleaner(&space, &all).expect("one of five");

@@ -1,9 +1,11 @@
-//! What may be taken from the bytes of an object that a fetch reply named. Pure.
+//! Validates a downloaded WAL object and extracts its slices.
 //!
-//! Path: [`crate::wal_tag::WalResponse`] → one GET per object → [`find_wanted`] → [`FoundSlices::open`] → slices to owner shards.
-//! Invariant: a slice that is opened lies in the object that the reference names, inside the bytes that
-//! were asked for, and has the checksum, batch offsets and leader epoch that its manifest says (Rules: R5, R9, R12).
-//! Continuity with the log is the owner shard's check.
+//! A follower issues one GET for each object that a fetch response references, selects slices with [`select_slices`],
+//! and decodes them with [`SelectedSlices::open`]. This module performs no I/O.
+//!
+//! Every returned slice comes from the referenced object, lies within the requested range, and matches the checksum,
+//! offsets and leader epoch in the manifest (R5, R9, R12). The shard that owns the partition checks that the slice is
+//! contiguous with its log.
 
 use bytes::Bytes;
 use sakia_protocol::batch::{Compression, crc};
@@ -14,101 +16,114 @@ use crate::compress::expand;
 use crate::object::{HeadView, ObjectError, SliceHeader, read_head};
 use crate::reference::{ObjectReference, ReferencedObject};
 
-/// A slice with its bytes, checked against its manifest.
+/// The record batches of a slice, validated against the manifest.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SliceBytes {
-    /// Offsets, epoch, positions.
+    /// The manifest entry of the slice.
     pub header: SliceHeader,
-    /// Its record bytes: a part of the GET's bytes and no copy, unless they were compressed there.
+    /// The record batches. They share the download buffer unless the slice was compressed.
     pub bytes: Bytes,
 }
 
-/// Why a GET's bytes may not be used. Each is counted, re-checked once and then answered by fallback (Rule: R12).
+/// The reason why a downloaded object is unusable.
+///
+/// The follower counts the error, retries once, and then falls back to direct replication (R12).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GetError {
-    /// The store gave another number of bytes than asked.
-    #[error("{got} bytes of {asked}")]
+    /// The store returned a different number of bytes than requested.
+    #[error("received {got} bytes, expected {asked}")]
     Length {
-        /// Bytes that came.
+        /// The number of bytes received.
         got: usize,
-        /// Bytes asked for.
+        /// The number of bytes requested.
         asked: u32,
     },
-    /// The head is damaged.
+    /// The object head is invalid.
     #[error(transparent)]
     Head(#[from] ObjectError),
-    /// A valid object, but not the one that was named.
-    #[error("object is not the one referenced: {what} differs")]
+    /// The object is valid but does not match the reference.
+    #[error("object does not match its reference: {what} differs")]
     Another {
-        /// What differs.
+        /// The field that differs.
         what: &'static str,
     },
-    /// Record bytes are damaged.
+    /// The stored bytes of a slice do not match their checksum.
     #[error("slice {index} of {key} has checksum {found:#010x}, expected {expected:#010x}")]
     SliceChecksum {
-        /// Its number.
+        /// The index of the slice in the manifest.
         index: usize,
-        /// Its partition.
+        /// The partition that the slice belongs to.
         key: PartitionKey,
-        /// Computed.
+        /// The checksum computed from the bytes.
         found: u32,
-        /// As the manifest says.
+        /// The checksum in the manifest.
         expected: u32,
     },
-    /// Record bytes cannot be expanded, or not to what the manifest says.
-    #[error("slice {index} of {key} cannot be expanded: {why}")]
+    /// A slice cannot be decompressed, or its decompressed length differs from the manifest.
+    #[error("failed to decompress slice {index} of {key}: {why}")]
     Compressed {
-        /// Its number.
+        /// The index of the slice in the manifest.
         index: usize,
-        /// Its partition.
+        /// The partition that the slice belongs to.
         key: PartitionKey,
-        /// What is wrong.
+        /// The decompression error.
         why: String,
     },
-    /// The batches in a slice are not what its manifest says.
+    /// The batches in a slice do not match the offsets or the leader epoch in the manifest.
     #[error("slice {index} of {key} {what}")]
     Batches {
-        /// Its number.
+        /// The index of the slice in the manifest.
         index: usize,
-        /// Its partition.
+        /// The partition that the slice belongs to.
         key: PartitionKey,
-        /// Which rule is broken.
+        /// A description of the mismatch.
         what: &'static str,
     },
 }
 
-/// Slices in the bytes of a GET, found by its manifest and not yet looked at.
+/// Slices selected from a downloaded object whose contents have not been validated yet.
 #[derive(Debug)]
 pub struct FoundSlices {
     bytes: Bytes,
-    /// With their numbers.
+    /// The manifest index and entry of each selected slice.
     slices: Vec<(usize, SliceHeader)>,
 }
 
 impl FoundSlices {
-    /// Bytes that [`Self::open`] makes beside those of the GET: 0 if nothing is compressed. Otherwise it takes long.
+    /// Returns the number of bytes that [`Self::open`] allocates for decompression. If it is not zero, opening is
+    /// CPU-intensive.
     #[must_use]
     pub fn expanded_bytes(&self) -> u64 {
         let compressed = self.slices.iter().filter(|(_, slice)| slice.codec != Compression::None);
         compressed.map(|(_, slice)| u64::from(slice.raw_length)).sum()
     }
 
-    /// Checks and expands them.
+    /// Validates the slices and decompresses them if necessary. Uncompressed slices share the download buffer.
     ///
-    /// Cost: one CRC pass; slices that are not compressed share the memory of the GET.
+    /// # Errors
+    /// The error of [`check_slice`] for the first invalid slice.
     pub fn open(self) -> Result<Vec<SliceBytes>, GetError> {
         self.slices.into_iter().map(|(index, header)| cut(index, header, &self.bytes)).collect()
     }
 }
 
-/// Opens the bytes `0..get_end` of an object: every slice that lies whole inside them and is not excluded.
+/// Validates the bytes `0..get_end` of an object and returns every slice that lies entirely within them and is not
+/// excluded.
+///
+/// # Errors
+/// Any error of [`select_slices`] or [`SelectedSlices::open`].
 pub fn open_object(object: &ReferencedObject, bytes: &Bytes) -> Result<Vec<SliceBytes>, GetError> {
     find(object, bytes, |_| true)?.open()
 }
 
-/// Finds the slices that [`open_object`] would open, if they continue a wanted partition.
+/// Selects the slices of a downloaded object that a follower needs, without validating their contents.
 ///
-/// Cost: one CRC pass over the manifest, and one question for each slice.
+/// `wanted` returns the follower's position in a partition, or `None` to skip the partition. Excluded slices and slices
+/// that end after `get_end` are never selected.
+///
+/// # Errors
+/// [`GetError::Length`] if `bytes` is not exactly the requested range, [`GetError::Head`] if the head is invalid, and
+/// [`GetError::ReferenceMismatch`] if the object is not the referenced one.
 pub fn find_wanted(
     object: &ReferencedObject,
     bytes: &Bytes,
@@ -154,14 +169,16 @@ fn check_identity(reference: &ObjectReference, head: &HeadView<'_>) -> Result<()
 }
 
 fn cut(index: usize, header: SliceHeader, bytes: &Bytes) -> Result<SliceBytes, GetError> {
-    let start = usize::try_from(header.start).expect("inside the bytes that came");
-    let end = usize::try_from(header.end).expect("inside the bytes that came");
+    let start = usize::try_from(header.start).expect("the slice lies within the downloaded bytes");
+    let end = usize::try_from(header.end).expect("the slice lies within the downloaded bytes");
     check_slice(index, header, bytes.slice(start..end))
 }
 
-/// Checks the bytes of one slice, the `index`th of its object, against what the manifest says of it.
+/// Validates the stored bytes of the slice at `index` against its manifest entry. The bytes are copied only if they are
+/// compressed.
 ///
-/// Cost: one CRC pass; the bytes are not copied unless they are compressed.
+/// # Errors
+/// [`GetError::SliceChecksum`], [`GetError::Decompression`] or [`GetError::Batches`], depending on which check fails.
 pub fn check_slice(index: usize, header: SliceHeader, part: Bytes) -> Result<SliceBytes, GetError> {
     let found = crc::crc32c(&part);
     if found != header.crc32c {
@@ -176,12 +193,13 @@ pub fn check_slice(index: usize, header: SliceHeader, part: Bytes) -> Result<Sli
     Ok(SliceBytes { header, bytes: part })
 }
 
-/// What a follower can append of one partition.
+/// A follower's position in one partition, which determines the slices that it can append.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
-    /// Its end.
+    /// The follower's log end offset.
     pub from: Offset,
-    /// The leader epoch that it follows. Slices of earlier ones are taken, too: a leader hands out those of its lineage.
+    /// The current leader epoch. Slices of earlier epochs are accepted too, because the leader references only slices
+    /// that are part of its own log.
     pub epoch: LeaderEpoch,
 }
 

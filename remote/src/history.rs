@@ -1,11 +1,14 @@
-//! What a gapless stream holds of one leadership of a partition (Rule: R17). Pure.
+//! Finds the slices of one WAL epoch of a partition in a sequenced WAL stream (R17).
 //!
-//! Path: heads of the stream's objects, newest first → [`RunSearch::offer`] → [`RunSearch::finish`] → one GET per slice.
+//! The caller reads object heads from newest to oldest, passes the partition's slices to [`WalEpochScan::offer`], and
+//! then downloads the slices that [`WalEpochScan::finish`] returns. This module performs no I/O.
 //!
-//! Invariant: a writer lends the ranges of a partition in their order and publishes its objects in theirs, so the newest object that
-//! holds a slice tells where the run ends, and slices of a run lie end to end. What does not is a hole: it was never acknowledged so, and
-//! something cannot be seen at present, or was deleted by somebody. The oldest objects of a stream are deleted in their order, once what
-//! they hold lies below log starts: where they are gone, a log that ends there begins anew behind them.
+//! A writer enqueues a partition's ranges in offset order and publishes its objects in sequence order. The slices of a
+//! WAL epoch are therefore contiguous, and the newest slice determines its end offset. A gap means that an object is
+//! temporarily invisible or was deleted externally, because records are never acknowledged past a gap.
+//!
+//! Garbage collection deletes a stream's objects oldest first, once their records are below the log start offsets. A
+//! log that ends within the deleted range is reset to the first offset that remains.
 
 use std::collections::BTreeMap;
 
@@ -17,72 +20,76 @@ use crate::limits::SEARCH_SLICES_MAX;
 use crate::object::SliceHeader;
 use crate::stream_checkpoint::LogState;
 
-/// A run as far as it is searched for.
+/// The offset range to scan for within a WAL epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sought {
-    /// Its first offset.
+    /// The first offset of the WAL epoch.
     pub start: Offset,
-    /// Where the next run starts; `None` if there is none.
+    /// The first offset of the next WAL epoch, or `None` if this is the latest one.
     pub below: Option<Offset>,
-    /// End of the log that is to be continued.
+    /// The log end offset of the log that is being recovered.
     pub from: Offset,
 }
 
-/// The search for one run's slices.
+/// The state of a scan for the slices of one WAL epoch.
 #[derive(Clone, Debug)]
 pub struct RunSearch {
     sought: Sought,
     end: Offset,
-    /// Where the newest slice ends that the log holds all of.
+    /// The end offset of the newest slice that the log already contains entirely.
     held: Option<Offset>,
     slices: BTreeMap<Offset, PlacedSlice>,
-    /// Of too many slices the newest are kept, not the oldest.
+    /// Whether to keep the newest slices instead of the oldest when there are more than `SEARCH_SLICES_MAX`.
     keeps_newest: bool,
-    /// Slices that were left out.
+    /// The number of slices that were dropped because of that limit.
     left_out: usize,
     marks: Vec<PlacedSlice>,
     are_older_gone: bool,
 }
 
-/// What a run holds beyond the end of a log.
+/// The slices of a WAL epoch that lie beyond a log's end offset.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Continued {
-    /// How the log stood where the search began, if that is not where it was to begin.
+    /// The checkpointed log state at which the scan started, if it did not start at the requested offset.
     pub stood: Option<LogState>,
-    /// Where the run ends.
+    /// The end offset of the WAL epoch.
     pub end: Offset,
-    /// Everything below was deleted with its objects: a log that ends there begins anew here. Or it is left to another search, if the newest
-    /// slices were wanted.
+    /// The first available offset, if it is above the requested one.
+    ///
+    /// Either the objects below it were deleted and the log must be reset to this offset, or the scan kept only the
+    /// newest slices and another scan must find the older ones.
     pub begin: Option<Offset>,
-    /// Slices in their order. They reach the end unless there were too many of them, or something is missing: then they end before it.
+    /// The slices in offset order. They stop before `end` if the slice limit was reached or there is a gap.
     pub slices: Vec<PlacedSlice>,
-    /// Of too many, some that were left out, the newest first. Before the last of these, and from each to the one before it, the next searches
-    /// find no more than they hold: they need not begin at the end of the stream each time.
+    /// Resume points among the slices that were dropped because of the limit, newest first.
+    ///
+    /// The range before the oldest resume point, and the range between any two, fits into one scan. Later scans can
+    /// therefore start from these points instead of from the end of the stream.
     pub marks: Vec<PlacedSlice>,
-    /// The first that is missing.
+    /// The first range of missing offsets, if any.
     pub hole: Option<Hole>,
 }
 
 impl Continued {
-    /// Whether there are more slices than one search holds.
+    /// Returns whether the result stops before the end of the WAL epoch because the slice limit was reached.
     #[must_use]
     pub fn is_cut(&self) -> bool {
         self.hole.is_none() && self.slices.last().is_some_and(|last| last.header.next < self.end)
     }
 }
 
-/// Offsets that were acknowledged and are not found.
+/// A range of acknowledged offsets that is missing from the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("offsets from {from} on are not found in the bucket, which must hold them up to {to}")]
+#[error("acknowledged offsets {from}..{to} are missing from the bucket")]
 pub struct Hole {
-    /// The first that the bucket lacks. The log may hold it.
+    /// The first offset that is missing from the bucket. The local log may still contain it.
     pub from: Offset,
-    /// The first after it that is there, or the end.
+    /// The next offset that is present, or the end offset of the WAL epoch.
     pub to: Offset,
 }
 
 impl RunSearch {
-    /// Begins a search.
+    /// Starts a scan that keeps the oldest slices if there are more than `SEARCH_SLICES_MAX`.
     #[must_use]
     pub fn new(sought: Sought) -> Self {
         Self {
@@ -97,16 +104,16 @@ impl RunSearch {
         }
     }
 
-    /// The same for the newest slices, where there are more than one search holds.
+    /// Starts a scan that keeps the newest slices if there are more than `SEARCH_SLICES_MAX`.
     #[must_use]
     pub fn newest(sought: Sought) -> Self {
         Self { keeps_newest: true, ..Self::new(sought) }
     }
 
-    /// Takes a slice of the partition, from the newest back.
+    /// Adds a slice of the partition. Slices must be offered from newest to oldest.
     pub fn offer(&mut self, object: &ObjectPlace, number: usize, header: &SliceHeader) -> Older {
         if self.sought.below.is_some_and(|below| header.base >= below) {
-            // It was put after the stream was sealed, and acknowledged nothing.
+            // The slice was uploaded after the stream was sealed, so its records were never acknowledged.
             return Older::Matter;
         }
         self.end = self.end.max(header.next);
@@ -118,7 +125,7 @@ impl RunSearch {
             let placed = PlacedSlice { object: object.clone(), number, header: *header };
             self.slices.insert(header.base, placed);
             if self.slices.len() > SEARCH_SLICES_MAX {
-                // The one furthest ahead: a later search finds it again.
+                // Drop the slice with the highest offsets. A later scan will find it again.
                 let ahead = self.slices.pop_last();
                 self.left_out += 1;
                 if self.left_out.is_multiple_of(SEARCH_SLICES_MAX) {
@@ -132,19 +139,19 @@ impl RunSearch {
         if header.base <= from { Older::DoNotMatter } else { Older::Matter }
     }
 
-    /// The run reaches to `end` at least. Whether older objects may still hold something that matters.
+    /// Records that the WAL epoch extends at least to `end`, and returns whether older objects must be scanned.
     pub fn reaches(&mut self, end: Offset) -> Older {
         self.end = self.end.max(end);
         let is_needed = self.sought.below.unwrap_or(end) > self.sought.from.max(self.sought.start);
         if is_needed { Older::Matter } else { Older::DoNotMatter }
     }
 
-    /// Objects older than those that were offered were deleted.
+    /// Records that all objects older than those already offered have been deleted.
     pub fn older_are_gone(&mut self) {
         self.are_older_gone = true;
     }
 
-    /// What was found, once all that matters was offered.
+    /// Returns the result. Call this method after all relevant slices have been offered.
     #[must_use]
     pub fn finish(mut self) -> Continued {
         let Sought { start, below, from } = self.sought;
@@ -202,7 +209,7 @@ mod tests {
         }
     }
 
-    /// How many slices were looked at, and what was found: the end, and the slices.
+    /// Runs a scan and returns the number of slices offered, with either the end offset and base offsets or the gap.
     fn found(
         (start, below, from): (i64, Option<i64>, i64),
         newest_first: &[(i64, i64)],
@@ -222,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn where_old_objects_are_gone_the_log_begins_anew_behind_them() {
+    fn log_resets_to_first_remaining_offset_when_old_objects_are_deleted() {
         let search = |from: i64, slices: &[(i64, i64)], end: i64| {
             let mut search = RunSearch::new(Sought { start: Offset::ZERO, below: None, from: Offset::new(from) });
             let older = search.reaches(Offset::new(end));
@@ -235,13 +242,17 @@ mod tests {
             (older, found.begin.map(Offset::get), found.end.get())
         };
         assert_eq!(search(5, &[(30, 40), (20, 30)], 40), (Older::Matter, Some(20), 40));
-        assert_eq!(search(25, &[(30, 40), (20, 30)], 40), (Older::Matter, None, 40), "it is connected");
-        assert_eq!(search(5, &[], 40), (Older::Matter, Some(40), 40), "nothing is left but the end");
+        assert_eq!(
+            search(25, &[(30, 40), (20, 30)], 40),
+            (Older::Matter, None, 40),
+            "the slices are contiguous with the log"
+        );
+        assert_eq!(search(5, &[], 40), (Older::Matter, Some(40), 40), "only the end offset is known");
         assert_eq!(search(40, &[], 40), (Older::DoNotMatter, None, 40));
     }
 
     #[test]
-    fn of_too_many_slices_the_newest_are_found_and_the_others_by_the_next_search() {
+    fn scan_keeps_newest_slices_at_limit_and_next_scan_finds_the_rest() {
         let last = i64::try_from(SEARCH_SLICES_MAX).unwrap() + 2;
         let below = |below| Sought { start: Offset::ZERO, below: Some(Offset::new(below)), from: Offset::ZERO };
         let found = |mut search: RunSearch| {
@@ -264,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn from_mark_to_mark_a_search_finds_no_more_than_it_holds() {
+    fn ranges_between_resume_points_fit_into_one_scan() {
         let size = i64::try_from(SEARCH_SLICES_MAX).unwrap();
         let last = size * 3 + 1;
         let find = |from: i64, below: Option<Offset>| {
@@ -283,7 +294,7 @@ mod tests {
             ends.push(found.end.get());
         }
         assert_eq!(ends, [size, size + 1, size * 2 + 1]);
-        assert!(!find(size * 2 + 1, None).is_cut(), "the rest");
+        assert!(!find(size * 2 + 1, None).is_cut(), "the remainder fits into one scan");
     }
 
     fn hole(from: i64, to: i64) -> Result<(i64, Vec<i64>), Hole> {
@@ -291,36 +302,48 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_slice_tells_the_end_and_the_search_goes_back_to_the_end_of_the_log() {
+    fn newest_slice_sets_end_offset_and_scan_stops_at_log_end_offset() {
         let stream = [(30, 40), (20, 30), (10, 20), (0, 10)];
         assert_eq!(found((0, None, 20), &stream), (2, Ok((40, vec![20, 30]))));
-        assert_eq!(found((0, None, 25), &stream), (2, Ok((40, vec![20, 30]))), "its first batches are there already");
-        assert_eq!(found((0, None, 55), &stream), (1, Ok((40, vec![]))), "the log has a tail that is not there");
+        assert_eq!(
+            found((0, None, 25), &stream),
+            (2, Ok((40, vec![20, 30]))),
+            "the log already has the first batches of the slice"
+        );
+        assert_eq!(found((0, None, 55), &stream), (1, Ok((40, vec![]))), "the log extends beyond the uploaded offsets");
         assert_eq!(found((0, None, 0), &stream), (4, Ok((40, vec![0, 10, 20, 30]))));
-        assert_eq!(found((10, None, 0), &stream[..3]), (3, Ok((40, vec![10, 20, 30]))), "it begins at its start");
-        assert_eq!(found((7, None, 9), &[]), (0, Ok((7, vec![]))), "nothing was put in this run");
+        assert_eq!(
+            found((10, None, 0), &stream[..3]),
+            (3, Ok((40, vec![10, 20, 30]))),
+            "the scan stops at the first offset of the WAL epoch"
+        );
+        assert_eq!(found((7, None, 9), &[]), (0, Ok((7, vec![]))), "nothing was uploaded in this WAL epoch");
     }
 
     #[test]
-    fn a_run_that_was_followed_ends_where_the_next_begins_whatever_was_put_later() {
+    fn wal_epoch_ends_at_start_of_next_one_despite_later_uploads() {
         let stream = [(40, 50), (30, 40), (20, 30), (10, 20)];
         assert_eq!(found((0, Some(30), 20), &stream), (3, Ok((30, vec![20]))));
-        assert_eq!(found((0, Some(30), 20), &stream[..2]), (2, hole(0, 30)), "the rest cannot be seen at present");
+        assert_eq!(
+            found((0, Some(30), 20), &stream[..2]),
+            (2, hole(0, 30)),
+            "the older objects are temporarily invisible"
+        );
     }
 
     #[test]
-    fn a_hole_is_no_end_and_begins_where_the_bucket_lacks_something_whatever_the_log_holds() {
+    fn gap_starts_at_first_offset_missing_from_bucket_regardless_of_log() {
         assert_eq!(found((0, None, 10), &[(30, 40), (10, 20)]), (2, hole(20, 30)));
         assert_eq!(found((0, None, 10), &[(30, 40), (20, 30)]), (2, hole(0, 20)));
         assert_eq!(
             found((0, None, 15), &[(30, 40), (20, 30), (0, 10)]),
             (3, hole(10, 20)),
-            "10 to 15 are in the log alone"
+            "offsets 10..15 exist only in the local log"
         );
     }
 
     #[test]
-    fn what_stands_before_a_hole_is_found_and_nothing_behind_it() {
+    fn returns_only_slices_before_a_gap() {
         let mut search = RunSearch::new(Sought { start: Offset::ZERO, below: None, from: Offset::new(5) });
         for (base, next) in [(40, 50), (30, 40), (10, 20), (0, 10)] {
             let _ = search.offer(&object(), 0, &slice(base, next));

@@ -1,31 +1,33 @@
-//! Names of objects in the bucket. Pure.
+//! The key layout of the remote WAL.
 //!
 //! ```text
 //! <prefix>/<cluster incarnation>/wal/<broker>/<broker epoch>/<sequence, 20 digits>
 //! <prefix>/<cluster incarnation>/gapless/<broker>/<broker epoch>/<number, 20 digits, a slash before the last three>
 //! <prefix>/<cluster incarnation>/label
 //! ```
-//! The name says who wrote it: one broker process (broker, broker epoch) owns one *stream* of sequence numbers.
-//! Gapless streams may be long, and are read while nobody leads: stores that can only list whole folders find a thousand objects in each.
-//! Invariant: names of one stream sort by sequence, so a listing is in writing order.
+//! Each broker process, identified by broker ID and broker epoch, owns one *stream* of sequence numbers. The keys of a
+//! stream sort by sequence number, so a listing returns objects in the order in which they were written.
+//!
+//! Sequenced WAL streams are stored under `gapless/`. They can be long and are read while a partition has no leader, so
+//! their keys are grouped into directories of 1,000 objects for stores that can only list whole directories.
 
 use std::fmt;
 use std::sync::Arc;
 
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 
-/// The full name of one object in its bucket.
+/// The full key of an object in its bucket.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectKey(Arc<str>);
 
 impl ObjectKey {
-    /// Takes a name as it stands.
+    /// Wraps `name` without validating it.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self(Arc::from(name))
     }
 
-    /// The name as text.
+    /// Returns the key as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -45,69 +47,73 @@ impl fmt::Debug for ObjectKey {
 }
 
 impl ObjectKey {
-    /// A name after all combined objects whose names begin with `prefix`, and before all others that follow: for listings that
-    /// leave them out.
+    /// Returns a key that sorts after all WAL objects with `prefix` and before any later key. A listing that continues
+    /// after this key skips the prefix.
     #[must_use]
     pub fn past(prefix: &str) -> Self {
         Self(Arc::from(format!("{prefix}~")))
     }
 }
 
-/// Where an object lies: in which of the cluster's buckets, and under which name.
+/// The location of an object among the cluster's buckets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObjectPlace {
-    /// Number of the bucket (Rule: R13).
+    /// The index of the bucket (R13).
     pub bucket: u8,
-    /// The name there.
+    /// The key of the object in that bucket.
     pub key: ObjectKey,
 }
 
-/// Numbers of a broker process's second stream begin here: the *gapless* one, whose objects acknowledge what they hold (R14 to
-/// R18). They lie in a folder of their own, where nothing is deleted by age, and where the numbers begin at 0.
+/// The first sequence number of a broker process's sequenced WAL stream, whose objects acknowledge writes (R14 to R18).
+///
+/// These objects have their own prefix, under which nothing is deleted by age. Their keys are numbered from 0.
 pub const GAPLESS: u64 = 1 << 63;
 
-/// No stream has so many objects. A listed name with such a number is not read: who goes on from there would leave the numbers.
+/// An upper bound on the number of objects in a sequenced stream. Listed keys at or above it are ignored, because
+/// continuing from them could overflow the sequence number.
 const GAPLESS_OBJECTS_MAX: u64 = GAPLESS / 2;
 
-/// One broker process as a writer of objects.
+/// Identifies the WAL stream of one broker process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct StreamId {
-    /// Who writes.
+    /// The broker that writes the stream.
     pub broker: BrokerId,
-    /// Which process of it.
+    /// The broker epoch of the writing process.
     pub broker_epoch: BrokerEpoch,
 }
 
-/// What all names under a prefix begin with, whose ever they are.
+/// Normalizes a configured prefix so that it is either empty or ends with one slash.
 #[must_use]
 pub fn root_of(prefix: &str) -> String {
     let prefix = prefix.trim_matches('/');
     if prefix.is_empty() { String::new() } else { format!("{prefix}/") }
 }
 
-/// Where the objects of one cluster lie in a bucket: prefix and cluster incarnation.
+/// Builds and parses the keys of one cluster incarnation under a configured prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeySpace {
     root: Arc<str>,
 }
 
 impl KeySpace {
-    /// `prefix` as configured (may be empty, outer slashes do not matter), `incarnation` of the cluster.
-    /// Panics if the incarnation is empty or has a slash: it is ours, not a user's.
+    /// Creates the key space. `prefix` may be empty, and its leading and trailing slashes are ignored.
+    ///
+    /// # Panics
+    /// If `incarnation` is empty or contains a slash. The cluster generates this value; it is not user input.
     #[must_use]
     pub fn new(prefix: &str, incarnation: &str) -> Self {
-        assert!(!incarnation.is_empty(), "a cluster incarnation is never empty");
-        assert!(!incarnation.contains('/'), "a cluster incarnation is one part of a name");
+        assert!(!incarnation.is_empty(), "the cluster incarnation must not be empty");
+        assert!(!incarnation.contains('/'), "the cluster incarnation must not contain a slash");
         Self { root: Arc::from(format!("{}{incarnation}", root_of(prefix))) }
     }
 
-    /// The object that says which of the cluster's buckets this is (`store/label.rs`).
+    /// Returns the key of the label object, which records the index of the bucket within the cluster.
     #[must_use]
     pub fn label(&self) -> ObjectKey {
         ObjectKey(Arc::from(format!("{}/label", self.root)))
     }
 
-    /// The name of one combined object.
+    /// Returns the key of a WAL object. Sequence numbers from [`SEQUENCED_BASE`] upward belong to the sequenced stream.
     #[must_use]
     pub fn wal_object(&self, stream: StreamId, sequence: u64) -> ObjectKey {
         let name = match sequence.checked_sub(GAPLESS) {
@@ -117,25 +123,25 @@ impl KeySpace {
         ObjectKey(Arc::from(name))
     }
 
-    /// What all names of a gapless stream begin with.
+    /// Returns the key prefix of one sequenced stream.
     #[must_use]
     pub fn gapless_prefix(&self, stream: StreamId) -> String {
         format!("{}{}/", self.gapless_broker_prefix(stream.broker), stream.broker_epoch)
     }
 
-    /// What all names of one broker's gapless streams begin with.
+    /// Returns the key prefix of all sequenced streams of one broker.
     #[must_use]
     pub fn gapless_broker_prefix(&self, broker: BrokerId) -> String {
         format!("{}{broker}/", self.gapless_root())
     }
 
-    /// What all names of all gapless streams begin with.
+    /// Returns the key prefix of the sequenced streams of all brokers.
     #[must_use]
     pub fn gapless_root(&self) -> String {
         format!("{}/gapless/", self.root)
     }
 
-    /// The gapless stream to which a listed object, seal or checkpoint belongs.
+    /// Returns the sequenced stream that an object, seal or checkpoint belongs to.
     #[must_use]
     pub fn stream_of_gapless(&self, key: &ObjectKey) -> Option<StreamId> {
         let mut parts = key.as_str().strip_prefix(&*self.root)?.strip_prefix("/gapless/")?.split('/');
@@ -144,26 +150,26 @@ impl KeySpace {
         key.as_str().starts_with(&self.gapless_prefix(stream)).then_some(stream)
     }
 
-    /// What names of checkpoints of a gapless stream begin with: they follow all its objects in a listing.
+    /// Returns the key prefix of a sequenced stream's checkpoints. Checkpoints sort after all objects of the stream.
     #[must_use]
     pub fn checkpoint_prefix(&self, stream: StreamId) -> String {
         format!("{}checkpoint-", self.gapless_prefix(stream))
     }
 
-    /// The checkpoint that covers the objects below a number.
+    /// Returns the key of the checkpoint that covers the objects numbered below `covers`.
     #[must_use]
     pub fn checkpoint(&self, stream: StreamId, covers: u64) -> ObjectKey {
         ObjectKey(Arc::from(format!("{}{covers:020}", self.checkpoint_prefix(stream))))
     }
 
-    /// Reads a listed name of a checkpoint back: how many objects it covers.
+    /// Parses the key of a checkpoint and returns the number of objects that it covers.
     #[must_use]
     pub fn parse_checkpoint(&self, stream: StreamId, key: &ObjectKey) -> Option<u64> {
         let covers: u64 = key.as_str().strip_prefix(&self.checkpoint_prefix(stream))?.parse().ok()?;
         (covers < GAPLESS_OBJECTS_MAX && self.checkpoint(stream, covers) == *key).then_some(covers)
     }
 
-    /// Reads a listed name of a gapless stream back: the number without [`GAPLESS`].
+    /// Parses the key of an object in a sequenced stream and returns its number relative to [`SEQUENCED_BASE`].
     #[must_use]
     pub fn parse_gapless(&self, stream: StreamId, key: &ObjectKey) -> Option<u64> {
         let (thousands, rest) = key.as_str().strip_prefix(&self.gapless_prefix(stream))?.split_once('/')?;
@@ -171,25 +177,26 @@ impl KeySpace {
         (number < GAPLESS_OBJECTS_MAX && self.wal_object(stream, GAPLESS + number) == *key).then_some(number)
     }
 
-    /// What all names of one stream begin with.
+    /// Returns the key prefix of one regular (not sequenced) stream.
     #[must_use]
     pub fn stream_prefix(&self, stream: StreamId) -> String {
         format!("{}{}/", self.broker_prefix(stream.broker), stream.broker_epoch)
     }
 
-    /// What all names of one broker, of every epoch, begin with.
+    /// Returns the key prefix of a broker's regular streams across all broker epochs.
     #[must_use]
     pub fn broker_prefix(&self, broker: BrokerId) -> String {
         format!("{}{broker}/", self.wal_prefix())
     }
 
-    /// What the names of all combined objects begin with.
+    /// Returns the key prefix of the regular streams of all brokers.
     #[must_use]
     pub fn wal_prefix(&self) -> String {
         format!("{}/wal/", self.root)
     }
 
-    /// Reads a listed name back; `None` if it is no combined object of this key space.
+    /// Parses a key into its stream and sequence number. Returns `None` unless it belongs to a regular stream of this
+    /// key space.
     #[must_use]
     pub fn parse_wal_object(&self, key: &ObjectKey) -> Option<(StreamId, u64)> {
         let rest = key.as_str().strip_prefix(&*self.root)?.strip_prefix("/wal/")?;
@@ -198,7 +205,7 @@ impl KeySpace {
         let broker_epoch = BrokerEpoch::from_wire(parts.next()?.parse().ok()?)?;
         let sequence = parts.next()?.parse().ok()?;
         let stream = StreamId { broker, broker_epoch };
-        // Writing it again refuses other spellings of the same numbers.
+        // Comparing with the canonical key rejects other spellings of the same numbers.
         (self.wal_object(stream, sequence) == *key).then_some((stream, sequence))
     }
 }
@@ -212,14 +219,14 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_prefix_incarnation_broker_epoch_and_padded_sequence() {
+    fn key_has_prefix_incarnation_broker_epoch_and_padded_sequence() {
         let key = KeySpace::new("/some/prefix/", "inc1").wal_object(stream(), 42);
         assert_eq!(key.as_str(), "some/prefix/inc1/wal/7/4711/00000000000000000042");
         assert_eq!(KeySpace::new("", "inc1").wal_object(stream(), 0).as_str(), "inc1/wal/7/4711/00000000000000000000");
     }
 
     #[test]
-    fn names_sort_by_sequence_and_are_read_back() {
+    fn keys_sort_by_sequence_and_round_trip() {
         let space = KeySpace::new("p", "i");
         assert!(space.wal_object(stream(), 9) < space.wal_object(stream(), 10));
         let last = space.wal_object(stream(), GAPLESS - 1);
@@ -228,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gapless_stream_has_names_of_its_own_that_no_listing_of_the_other_meets() {
+    fn sequenced_stream_keys_are_disjoint_from_regular_keys() {
         let space = KeySpace::new("p", "i");
         let key = space.wal_object(stream(), GAPLESS + 5042);
         assert_eq!(key.as_str(), "p/i/gapless/7/4711/00000000000000005/042");
@@ -240,7 +247,11 @@ mod tests {
         assert_eq!(space.parse_checkpoint(stream(), &checkpoint), Some(42));
         assert_eq!((space.parse_checkpoint(stream(), &key), space.parse_gapless(stream(), &checkpoint)), (None, None));
         assert_eq!(space.parse_gapless(stream(), &space.wal_object(stream(), 42)), None);
-        assert_eq!(space.parse_gapless(stream(), &space.wal_object(stream(), u64::MAX)), None, "nobody got there");
+        assert_eq!(
+            space.parse_gapless(stream(), &space.wal_object(stream(), u64::MAX)),
+            None,
+            "the number is out of range"
+        );
         assert_eq!(space.parse_checkpoint(stream(), &space.checkpoint(stream(), u64::MAX)), None);
         assert_eq!([&key, &checkpoint].map(|key| space.stream_of_gapless(key)), [Some(stream()); 2]);
         assert_eq!(space.stream_of_gapless(&space.wal_object(stream(), 42)), None);
@@ -251,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_names_are_not_read() {
+    fn rejects_foreign_keys() {
         let space = KeySpace::new("p", "i");
         let foreign = [
             "p/other/wal/7/4711/00000000000000000042",

@@ -1,7 +1,7 @@
-//! Layout of a combined object, version 1. Pure.
+//! The binary format of a WAL object, version 1.
 //!
-//! Path: from a frozen plan to the bucket, and from a GET's bytes to a follower's log. Little-endian, no padding,
-//! positions absolute from byte 0:
+//! An object combines slices of many partitions. Its *head* consists of a fixed prelude and a manifest. Integers are
+//! little-endian, there is no padding, and positions are relative to the start of the object:
 //! ```text
 //!  0  magic            8 bytes  "SAKIAWAL"
 //!  8  version          u16 = 1
@@ -10,11 +10,12 @@
 //! 16  manifest_crc32c  u32
 //! 20  object_length    u64
 //! 28  prelude_crc32c   u32      over bytes 0..28
-//! 32  manifest         rkyv: slices (81 bytes each), then 60 bytes of its own
-//!     record bytes, slice after slice
+//! 32  manifest         rkyv: 81 bytes per slice, then 60 bytes of fixed fields
+//!     the record batches of each slice, in manifest order
 //! ```
-//! Invariant: what [`read_head`] returns has slices that lie end to end from the manifest's end to the object's end,
-//! each with base < next and no negative number; those that are compressed expand to no more than an object holds, all together.
+//! [`read_head`] guarantees that the slices are contiguous from the end of the manifest to the end of the object, that
+//! each has `base < next`, and that no ID or offset is negative. The compressed slices of an object decompress to at
+//! most `OBJECT_BYTES_MAX` bytes in total.
 
 use bytes::{Bytes, BytesMut};
 use rkyv::rancor;
@@ -27,121 +28,122 @@ use sakia_protocol::ids::{
 use crate::key::StreamId;
 use crate::limits::{OBJECT_BYTES_MAX, OBJECT_LENGTH_MAX, OBJECT_SLICES_MAX};
 
-/// First bytes of every object.
+/// The magic bytes at the start of every WAL object.
 pub const MAGIC: &[u8; 8] = b"SAKIAWAL";
-/// The only version there is.
+/// The current format version.
 pub const VERSION: u16 = 1;
-/// Length of the prelude; the manifest begins here.
+/// The length of the prelude, which is also the position of the manifest.
 pub const PRELUDE_LENGTH: u32 = 32;
 
 const MANIFEST_FIXED_LENGTH: u32 = 60;
 const SLICE_ENTRY_LENGTH: u32 = 81;
 
-/// Random identity of one frozen object: tells our own earlier attempt from a stranger's object (Rule: R13).
+/// The random ID of an object. It lets a writer distinguish its own earlier upload from another writer's object (R13).
 pub type ObjectId = Uuid;
 
-/// One partition's part of an object.
+/// The manifest entry of a slice: a contiguous range of record batches from one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SliceHeader {
-    /// Whose records.
+    /// The partition that the slice belongs to.
     pub key: PartitionKey,
-    /// Leader epoch of every batch in it (Rule: R5).
+    /// The leader epoch of every batch in the slice (R5).
     pub leader_epoch: LeaderEpoch,
-    /// First offset.
+    /// The offset of the first record.
     pub base: Offset,
-    /// Offset after the last.
+    /// The offset after the last record.
     pub next: Offset,
-    /// Position of the first byte.
+    /// The position of the slice's first byte in the object.
     pub start: u64,
-    /// Position after the last byte.
+    /// The position after the slice's last byte.
     pub end: u64,
-    /// CRC-32C of the stored bytes.
+    /// The CRC-32C of the stored bytes, after any compression.
     pub crc32c: u32,
-    /// Largest record timestamp, -1 if unknown.
+    /// The largest record timestamp, or -1 if unknown.
     pub max_timestamp_ms: i64,
-    /// Log start of the partition when it was frozen.
+    /// The log start offset of the partition when the object was frozen.
     pub log_start: Offset,
-    /// What the stored bytes went through; the log keeps the producer's.
+    /// The codec applied to the whole slice. It is independent of the producer's batch compression.
     pub codec: Compression,
-    /// Length of the record bytes before that.
+    /// The length of the slice before compression.
     pub raw_length: u32,
 }
 
-/// All that stands in front of the record bytes.
+/// The decoded head of a WAL object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Head {
-    /// Random identity.
+    /// The random ID of the object.
     pub object_id: ObjectId,
-    /// Who wrote it.
+    /// The stream of the broker process that wrote the object.
     pub stream: StreamId,
-    /// Its number in the stream.
+    /// The sequence number of the object in its stream.
     pub sequence: u64,
-    /// Wall clock of the writer.
+    /// The writer's wall-clock time, in milliseconds since the Unix epoch.
     pub created_at_ms: i64,
-    /// Controller log index that the writer had applied.
+    /// The last metadata log index that the writer had applied.
     pub metadata_index: MetadataIndex,
-    /// Slices in the order of their bytes.
+    /// The slices, in the order in which they appear in the object.
     pub slices: Vec<SliceHeader>,
 }
 
-/// Why bytes are not the head of an object. Nothing of it may be used; `Short` alone can be mended by reading more.
+/// The reason why an object head cannot be decoded. Only [`ObjectError::Truncated`] can be resolved by reading more
+/// bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ObjectError {
-    /// Fewer bytes than the head needs.
-    #[error("{got} bytes, the head needs {needed}")]
+    /// The input ends before the head does.
+    #[error("object head is truncated: got {got} bytes, need {needed}")]
     Short {
-        /// Bytes there are.
+        /// The number of bytes available.
         got: usize,
-        /// Bytes the head needs.
+        /// The number of bytes required.
         needed: usize,
     },
-    /// Not an object of ours.
-    #[error("no object of ours: wrong magic")]
+    /// The input does not start with [`MAGIC`].
+    #[error("not a Sakia WAL object: wrong magic bytes")]
     Magic,
-    /// Written by a newer release.
-    #[error("object version {version} with flags {flags:#x} is not known")]
+    /// The version or the flags are unsupported, probably because a newer release wrote the object.
+    #[error("unsupported object version {version} with flags {flags:#x}")]
     Version {
-        /// Version found.
+        /// The version in the prelude.
         version: u16,
-        /// Flags found.
+        /// The flags in the prelude.
         flags: u16,
     },
-    /// Damaged prelude.
+    /// The prelude is corrupt.
     #[error("prelude checksum {found:#010x}, expected {expected:#010x}")]
     PreludeChecksum {
-        /// Computed over the bytes.
+        /// The checksum computed from the bytes.
         found: u32,
-        /// Written in the bytes.
+        /// The checksum stored in the prelude.
         expected: u32,
     },
-    /// Damaged manifest.
+    /// The manifest is corrupt.
     #[error("manifest checksum {found:#010x}, expected {expected:#010x}")]
     ManifestChecksum {
-        /// Computed over the bytes.
+        /// The checksum computed from the bytes.
         found: u32,
-        /// Written in the prelude.
+        /// The checksum stored in the prelude.
         expected: u32,
     },
-    /// Lengths that contradict each other.
-    #[error("manifest of {manifest_length} bytes in an object of {object_length}")]
+    /// The object is too long, or too short to contain its manifest.
+    #[error("invalid lengths: manifest of {manifest_length} bytes in an object of {object_length} bytes")]
     Lengths {
-        /// As the prelude says.
+        /// The manifest length in the prelude.
         manifest_length: u32,
-        /// As the prelude says.
+        /// The object length in the prelude.
         object_length: u64,
     },
-    /// The manifest is not a valid archive, or a number of it is out of range.
-    #[error("manifest is not valid: {what}")]
+    /// The manifest is not a valid archive, or one of its fields is out of range.
+    #[error("invalid manifest: {what}")]
     Manifest {
-        /// Which rule is broken.
+        /// A description of the violation.
         what: &'static str,
     },
-    /// A slice breaks a rule.
-    #[error("slice {index} is not valid: {what}")]
+    /// A slice entry in the manifest is invalid.
+    #[error("invalid slice {index}: {what}")]
     Slice {
-        /// Its number.
+        /// The index of the slice in the manifest.
         index: usize,
-        /// Which rule is broken.
+        /// A description of the violation.
         what: &'static str,
     },
 }
@@ -175,9 +177,9 @@ struct Slice {
 
 const _: () = assert!(size_of::<ArchivedSlice>() == 81, "a slice entry is 81 bytes");
 const _: () = assert!(size_of::<ArchivedManifest>() == 60, "a manifest without slices is 60 bytes");
-const _: () = assert!(align_of::<ArchivedManifest>() == 1, "a manifest is read at any address");
+const _: () = assert!(align_of::<ArchivedManifest>() == 1, "a manifest must be readable at any alignment");
 
-/// Length of prelude and manifest for that many slices; record bytes begin there.
+/// Returns the length of a head with `slices` slices, which is also the position of the first record byte.
 #[must_use]
 pub fn head_length(slices: usize) -> u32 {
     assert!(slices <= OBJECT_SLICES_MAX, "an object holds at most {OBJECT_SLICES_MAX} slices");
@@ -185,15 +187,22 @@ pub fn head_length(slices: usize) -> u32 {
     PRELUDE_LENGTH + MANIFEST_FIXED_LENGTH + SLICE_ENTRY_LENGTH * slices
 }
 
-/// Writes prelude and manifest. Panics on slices that break a rule of the layout: our own mistake.
+/// Encodes the prelude and the manifest.
+///
+/// # Panics
+/// If the slices violate the format's invariants, which indicates a bug in the caller.
 #[must_use]
 pub fn encode_head(head: &Head) -> Bytes {
     assert!(!head.slices.is_empty(), "an object has at least one slice");
     let object_length = head.slices.last().map_or(0, |slice| slice.end);
     assert!(object_length <= OBJECT_LENGTH_MAX, "an object has at most {OBJECT_LENGTH_MAX} bytes");
     let length = head_length(head.slices.len());
-    let manifest = rkyv::to_bytes::<rancor::Error>(&to_archive(head)).expect("plain numbers always serialize");
-    assert_eq!(manifest.len() + 32, usize::try_from(length).expect("fits"), "length of the manifest is as computed");
+    let manifest = rkyv::to_bytes::<rancor::Error>(&to_archive(head)).expect("serializing integers cannot fail");
+    assert_eq!(
+        manifest.len() + 32,
+        usize::try_from(length).expect("fits"),
+        "the manifest length must match head_length"
+    );
 
     let mut out = BytesMut::with_capacity(manifest.len() + 32);
     out.extend_from_slice(MAGIC);
@@ -206,9 +215,9 @@ pub fn encode_head(head: &Head) -> Bytes {
     out.extend_from_slice(&crc.to_le_bytes());
     out.extend_from_slice(&manifest);
     let out = out.freeze();
-    // Checked from the reader's side before a byte of it leaves.
-    let checked = read_head(&out).expect("a head that was just written is valid");
-    assert_eq!(checked.object_id(), head.object_id, "the head names its object");
+    // Decode the head once, so that an invalid object is never uploaded.
+    let checked = read_head(&out).expect("a newly encoded head is valid");
+    assert_eq!(checked.object_id(), head.object_id, "the object ID must round-trip");
     out
 }
 
@@ -238,18 +247,21 @@ fn to_archive(head: &Head) -> Manifest {
     }
 }
 
-/// The fixed first 32 bytes, checked.
+/// The validated first 32 bytes of an object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Prelude {
-    /// Bytes of the manifest that follows.
+    /// The length of the manifest in bytes.
     pub manifest_length: u32,
-    /// Its CRC-32C.
+    /// The CRC-32C of the manifest.
     pub manifest_crc32c: u32,
-    /// Length of the whole object.
+    /// The length of the whole object in bytes.
     pub object_length: u64,
 }
 
-/// Reads and checks the prelude alone.
+/// Decodes and validates the prelude only.
+///
+/// # Errors
+/// [`ObjectError`] if the prelude is truncated, corrupt or inconsistent, or has an unsupported version.
 pub fn read_prelude(bytes: &[u8]) -> Result<Prelude, ObjectError> {
     let needed = 32;
     let Some(prelude) = bytes.first_chunk::<32>() else {
@@ -280,9 +292,12 @@ fn array<const N: usize>(bytes: &[u8; 32], at: usize) -> [u8; N] {
     *bytes[at..].first_chunk().expect("fields lie inside the prelude")
 }
 
-/// Reads the head of an object from bytes that begin at its byte 0 and reach at least to the manifest's end.
+/// Validates the head of an object and returns a zero-copy view of it.
 ///
-/// Cost: one CRC pass over the manifest and one check per slice; nothing is decoded or copied.
+/// `bytes` must start at the beginning of the object and include the whole manifest.
+///
+/// # Errors
+/// [`ObjectError::Truncated`] if more bytes are needed, or another [`ObjectError`] if the head is invalid.
 pub fn read_head(bytes: &[u8]) -> Result<HeadView<'_>, ObjectError> {
     let prelude = read_prelude(bytes)?;
     let needed = usize::try_from(prelude.manifest_length).expect("u32 fits usize") + 32;
@@ -294,14 +309,14 @@ pub fn read_head(bytes: &[u8]) -> Result<HeadView<'_>, ObjectError> {
         return Err(ObjectError::ManifestChecksum { found, expected: prelude.manifest_crc32c });
     }
     let manifest = rkyv::access::<ArchivedManifest, rancor::Error>(manifest)
-        .map_err(|_| ObjectError::Manifest { what: "not an archive of version 1" })?;
+        .map_err(|_| ObjectError::Manifest { what: "not a valid version 1 archive" })?;
     let view = HeadView { prelude, manifest };
     view.check_fields()?;
     view.check_slices()?;
     Ok(view)
 }
 
-/// A checked head, read in place.
+/// A zero-copy view of a validated object head.
 #[derive(Clone, Copy)]
 pub struct HeadView<'a> {
     prelude: Prelude,
@@ -324,7 +339,7 @@ impl HeadView<'_> {
             return wrong("number of slices is out of range");
         }
         if head_length(self.manifest.slices.len()) != self.prelude.manifest_length + PRELUDE_LENGTH {
-            return wrong("length does not fit the number of slices");
+            return wrong("length does not match the number of slices");
         }
         Ok(())
     }
@@ -341,33 +356,33 @@ impl HeadView<'_> {
             }
         }
         if usize::try_from(expanded).is_ok_and(|expanded| expanded > OBJECT_BYTES_MAX) {
-            return Err(ObjectError::Manifest { what: "compressed slices expand to more than an object holds" });
+            return Err(ObjectError::Manifest { what: "decompressed slices would exceed the object size limit" });
         }
         if position != self.prelude.object_length {
-            return Err(ObjectError::Manifest { what: "slices do not reach the object's end" });
+            return Err(ObjectError::Manifest { what: "slices do not extend to the end of the object" });
         }
         Ok(())
     }
 
-    /// The fixed first bytes.
+    /// Returns the decoded prelude.
     #[must_use]
     pub fn prelude(&self) -> Prelude {
         self.prelude
     }
 
-    /// Length of prelude and manifest; record bytes begin there.
+    /// Returns the length of the head, which is also the position of the first record byte.
     #[must_use]
     pub fn head_length(&self) -> u32 {
         self.prelude.manifest_length + PRELUDE_LENGTH
     }
 
-    /// Random identity of the object.
+    /// Returns the random ID of the object.
     #[must_use]
     pub fn object_id(&self) -> ObjectId {
         Uuid::from_bytes(self.manifest.object_id)
     }
 
-    /// Who wrote it.
+    /// Returns the stream of the broker process that wrote the object.
     #[must_use]
     pub fn stream(&self) -> StreamId {
         StreamId {
@@ -376,36 +391,36 @@ impl HeadView<'_> {
         }
     }
 
-    /// Its number in the stream.
+    /// Returns the sequence number of the object in its stream.
     #[must_use]
     pub fn sequence(&self) -> u64 {
         self.manifest.sequence.to_native()
     }
 
-    /// Wall clock of the writer.
+    /// Returns the writer's wall-clock time, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn created_at_ms(&self) -> i64 {
         self.manifest.created_at_ms.to_native()
     }
 
-    /// Controller log index that the writer had applied.
+    /// Returns the last metadata log index that the writer had applied.
     #[must_use]
     pub fn metadata_index(&self) -> MetadataIndex {
         MetadataIndex::new(self.manifest.metadata_index.to_native())
     }
 
-    /// Number of slices.
+    /// Returns the number of slices in the manifest.
     #[must_use]
     pub fn slice_count(&self) -> usize {
         self.manifest.slices.len()
     }
 
-    /// Slices in the order of their bytes.
+    /// Iterates over the slices in the order in which they appear in the object.
     pub fn slices(&self) -> impl ExactSizeIterator<Item = SliceHeader> {
         self.manifest.slices.iter().map(slice_header)
     }
 
-    /// All of it as an owned value, for tools and tests.
+    /// Copies the view into an owned [`ObjectHead`], for tools and tests.
     #[must_use]
     pub fn to_head(&self) -> Head {
         Head {
@@ -422,27 +437,27 @@ impl HeadView<'_> {
 fn check_slice(slice: &ArchivedSlice, position: u64, object_length: u64) -> Result<(), &'static str> {
     let (start, end) = (slice.start.to_native(), slice.end.to_native());
     let rules = [
-        (start == position, "does not begin where the one before ends"),
+        (start == position, "does not start where the previous slice ends"),
         (start < end, "has no bytes"),
-        (end <= object_length, "reaches beyond the object"),
+        (end <= object_length, "extends beyond the object"),
         (slice.partition.to_native() >= 0, "partition is negative"),
         (slice.leader_epoch.to_native() >= 0, "leader epoch is negative"),
         (slice.base_offset.to_native() >= 0, "base offset is negative"),
         (slice.base_offset.to_native() < slice.next_offset.to_native(), "has no offsets"),
         (slice.log_start.to_native() >= 0, "log start is negative"),
-        (codec(slice).is_some(), "codec is not known"),
-        (has_length(slice, end.saturating_sub(start)), "raw length does not fit the codec"),
+        (codec(slice).is_some(), "unsupported codec"),
+        (has_length(slice, end.saturating_sub(start)), "raw length is inconsistent with the codec"),
     ];
     rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, what)| Err(*what))
 }
 
-/// `None`: nobody writes slices with it.
+/// Returns the codec of a slice, or `None` if the codec is not supported for slices.
 fn codec(slice: &ArchivedSlice) -> Option<Compression> {
     let known = [Compression::None, Compression::Lz4, Compression::Zstd];
     Compression::from_bits(slice.codec).filter(|codec| known.contains(codec))
 }
 
-/// What does not become shorter is stored as it is.
+/// Checks the raw length. A slice is stored compressed only if that makes it shorter.
 fn has_length(slice: &ArchivedSlice, stored: u64) -> bool {
     let raw = u64::from(slice.raw_length.to_native());
     if codec(slice) == Some(Compression::None) { stored == raw } else { stored < raw }
@@ -462,7 +477,7 @@ fn slice_header(slice: &ArchivedSlice) -> SliceHeader {
         crc32c: slice.crc32c.to_native(),
         max_timestamp_ms: slice.max_timestamp_ms.to_native(),
         log_start: Offset::new(slice.log_start.to_native()),
-        codec: codec(slice).expect("it was checked"),
+        codec: codec(slice).expect("read_head validated the codec"),
         raw_length: slice.raw_length.to_native(),
     }
 }

@@ -1,17 +1,20 @@
-//! Chooses what goes into the next combined object. Pure.
+//! Decides which record batches go into the next WAL object, and when.
 //!
-//! Path: ready ranges lent by the owner shards → queue → [`FrozenPlan`] → [`crate::frozen::FrozenObject`].
-//! - Due when `upload_bytes` wait or its window of `interval` ends. One window follows the other while each has bytes, so these wait
-//!   for half of it on average, however they come. After an empty one the next begins with its first byte: an idle broker sends nothing.
-//! - Frozen only when a PUT slot is free; until then the object grows (Rule: R26).
-//! - Where puts are held back ([`Packer::hold`], cost ceiling) it grows too, until it is full or its oldest range is `held_max` old.
-//! - Oldest first: a range leaves with the first object that has room, so its age is bounded by the PUTs before it.
-//! - A partition never has more of the queue than is left for all others, so a hot one cannot keep them out.
-//! - A range is never split, so neither is a batch. Adjacent ranges of one partition become one slice.
-//! - Slices are ordered by follower set, then topic id and partition: what one follower broker wants lies together.
+//! Shards enqueue [`ReadyRange`]s, and the [`Packer`] groups them into a [`FrozenPlan`]. It reads batch headers but
+//! never records, and performs no I/O.
 //!
-//! Invariant: ranges of one partition leave in the order in which they were offered.
-//! Cost: per range one queue entry and one map look-up, per batch a look at its header; records are not touched.
+//! - An object is due when `upload_bytes` are queued or its window of length `interval` ends. Windows follow each other
+//!   as long as each one has data, so data waits for half a window on average. After an empty window, the next one
+//!   starts with its first byte, so an idle broker uploads nothing.
+//! - An object is frozen only when a PUT slot is free. Until then it keeps growing (R26).
+//! - While the PUT rate limit delays uploads ([`Packer::delay_until`]), the object grows until it is full or its oldest
+//!   range has waited for `delay_max`.
+//! - Ranges leave the queue in FIFO order, which preserves each partition's order and bounds the wait by the PUTs ahead
+//!   of a range.
+//! - A partition may not use more of the queue than remains free, so a busy partition cannot starve the others.
+//! - A range is never split, so neither is a batch. Adjacent ranges of one partition are merged into one slice.
+//! - Slices are ordered by follower set, then by topic ID and partition, which keeps the data for one follower
+//!   together.
 
 mod merge;
 
@@ -28,52 +31,53 @@ use smallvec::{SmallVec, smallvec};
 use crate::batches;
 use crate::limits::{OBJECT_BYTES_MAX, OBJECT_SLICES_MAX, QUEUE_BYTES_MAX, UPLOAD_BYTES};
 
-/// Brokers that follow a partition, ascending.
+/// The IDs of a partition's followers, in ascending order.
 pub type BrokerSet = SmallVec<[BrokerId; 2]>;
 
-/// Bytes of one partition at one leader epoch, lent by its owner shard.
+/// Record batches of one partition and leader epoch that the owning shard has enqueued for upload.
 #[derive(Clone, Debug)]
 pub struct ReadyRange {
-    /// Whose.
+    /// The partition that the batches belong to.
     pub key: PartitionKey,
-    /// Leader epoch of every batch in it.
+    /// The leader epoch of every batch in the range.
     pub leader_epoch: LeaderEpoch,
-    /// Generation of the partition on its shard (Rule: R7).
+    /// The generation of the partition on its shard, used to discard stale results (R7).
     pub generation: u64,
-    /// First offset.
+    /// The offset of the first record.
     pub base: Offset,
-    /// Offset after the last.
+    /// The offset after the last record.
     pub next: Offset,
-    /// Largest record timestamp, -1 if unknown.
+    /// The largest record timestamp, or -1 if unknown.
     pub max_timestamp_ms: i64,
-    /// CRC-32C of `bytes`.
+    /// The CRC-32C of `bytes`.
     pub crc32c: u32,
-    /// Log start of the partition.
+    /// The log start offset of the partition.
     pub log_start: Offset,
-    /// Whole batches.
+    /// One or more whole record batches.
     pub bytes: Bytes,
-    /// What they are to go through in the object.
+    /// The codec that the topic configures for its WAL slices.
     pub compression: Compression,
-    /// Who will want them.
+    /// The followers that replicate the partition.
     pub followers: BrokerSet,
-    /// Which shard lent them.
+    /// The shard that owns the partition.
     pub shard: usize,
-    /// When it was lent, as [`Packer::offer`] was told; never before those that were offered earlier.
+    /// The time at which the range was enqueued. [`Packer::offer`] sets it and ensures that it never decreases along
+    /// the queue.
     pub offered_at: Duration,
 }
 
-/// The packer's settings.
+/// Size and time limits of the [`Packer`].
 #[derive(Clone, Copy, Debug)]
 pub struct PackSettings {
-    /// Due at this many bytes.
+    /// The number of queued bytes at which an object is due.
     pub upload_bytes: usize,
-    /// Length of a window.
+    /// The length of a batching window.
     pub interval: Duration,
-    /// Not held back beyond this age.
+    /// The longest time for which the PUT rate limit may delay a range.
     pub held_max: Duration,
-    /// An object does not grow beyond it, except for one single longer range.
+    /// The maximum record bytes per object. A single larger range becomes an object of its own.
     pub object_bytes_max: usize,
-    /// The queue does not grow beyond it, except for one single longer range.
+    /// The maximum number of queued bytes. An empty queue accepts a single larger range.
     pub queue_bytes_max: usize,
 }
 
@@ -89,53 +93,54 @@ impl Default for PackSettings {
     }
 }
 
-/// What became of an offer.
+/// The result of [`Packer::offer`].
 #[derive(Debug)]
-#[must_use = "a range given back must be returned to its shard"]
+#[must_use = "a rejected range must be returned to its shard"]
 pub enum Offered {
-    /// It waits in the queue.
+    /// The range was added to the queue.
     Taken,
-    /// The queue is full: the range goes back, its followers get bytes.
+    /// The queue has no space for the range. The caller returns it to its shard, and the followers use direct
+    /// replication.
     Full(ReadyRange),
 }
 
-/// One slice of an object to be.
+/// A slice of a planned object, before it has a position.
 #[derive(Clone, Debug)]
 pub struct PlannedSlice {
-    /// Whose.
+    /// The partition that the slice belongs to.
     pub key: PartitionKey,
-    /// Leader epoch of every batch in it.
+    /// The leader epoch of every batch in the slice.
     pub leader_epoch: LeaderEpoch,
-    /// Generation of the partition on its shard (Rule: R7).
+    /// The generation of the partition on its shard, used to discard stale results (R7).
     pub generation: u64,
-    /// First offset.
+    /// The offset of the first record.
     pub base: Offset,
-    /// Offset after the last.
+    /// The offset after the last record.
     pub next: Offset,
-    /// Largest record timestamp, -1 if unknown.
+    /// The largest record timestamp, or -1 if unknown.
     pub max_timestamp_ms: i64,
-    /// CRC-32C over all parts.
+    /// The CRC-32C of the concatenated `parts`.
     pub crc32c: u32,
-    /// Log start of the partition.
+    /// The log start offset of the partition.
     pub log_start: Offset,
-    /// Lent bytes in order, not joined; or what they became.
+    /// The shared buffers of the merged ranges in order, or a single buffer after compression.
     pub parts: SmallVec<[Bytes; 1]>,
-    /// Their length.
+    /// The total length of `parts`.
     pub length: u64,
-    /// What they are to go through.
+    /// The codec that the topic configures for its WAL slices.
     pub wanted: Compression,
-    /// What they went through.
+    /// The codec that has actually been applied to `parts`.
     pub codec: Compression,
-    /// Their length before that.
+    /// The length of the slice before compression.
     pub raw_length: u64,
-    /// Who will want them.
+    /// The followers that replicate the partition.
     pub followers: BrokerSet,
-    /// Which shard lent them.
+    /// The shard that owns the partition.
     pub shard: usize,
 }
 
 impl PlannedSlice {
-    /// Replaces the lent bytes by what they became.
+    /// Replaces the slice's buffers with their compressed form.
     pub(crate) fn store(&mut self, codec: Compression, bytes: Bytes) {
         self.codec = codec;
         self.crc32c = crc::crc32c(&bytes);
@@ -144,48 +149,61 @@ impl PlannedSlice {
     }
 }
 
-/// An object to be: slices in the order of their bytes.
+/// The contents of the next WAL object.
 #[derive(Debug)]
 pub struct FrozenPlan {
-    /// At least one.
+    /// The slices in the order in which they will appear in the object. The list is never empty.
     pub slices: Vec<PlannedSlice>,
-    /// Record bytes of all of them.
+    /// The total record bytes of all slices, before compression.
     pub bytes: u64,
-    /// When the oldest of them was offered.
+    /// The time at which the oldest range was enqueued.
     pub oldest_at: Duration,
 }
 
-/// The queue of ready ranges of one broker.
+/// A broker's queue of ranges that are waiting to be packed into WAL objects.
 #[derive(Debug)]
 pub struct Packer {
     settings: PackSettings,
     queue: VecDeque<ReadyRange>,
     queued_bytes: usize,
-    /// Of each partition that waits.
+    /// The number of queued bytes per partition.
     waiting: BTreeMap<PartitionKey, usize>,
     latest: Duration,
     held_until: Duration,
-    /// When the last object was frozen.
+    /// The time at which the previous object was frozen.
     frozen_at: Option<Duration>,
 }
 
 impl Packer {
-    /// An empty queue.
+    /// Creates a packer with an empty queue.
+    ///
+    /// # Panics
+    /// Unless `0 < upload_bytes <= object_bytes_max <= queue_bytes_max`.
     #[must_use]
     pub fn new(settings: PackSettings) -> Self {
-        assert!(settings.upload_bytes > 0, "an object has bytes");
-        assert!(settings.upload_bytes <= settings.object_bytes_max, "an object that is due fits the object");
-        assert!(settings.object_bytes_max <= settings.queue_bytes_max, "the queue holds a whole object");
+        assert!(settings.upload_bytes > 0, "upload_bytes must be positive");
+        assert!(settings.upload_bytes <= settings.object_bytes_max, "upload_bytes must not exceed object_bytes_max");
+        assert!(
+            settings.object_bytes_max <= settings.queue_bytes_max,
+            "object_bytes_max must not exceed queue_bytes_max"
+        );
         let (queue, waiting) = (VecDeque::new(), BTreeMap::new());
         let (latest, held_until) = (Duration::ZERO, Duration::ZERO);
         Self { settings, queue, queued_bytes: 0, waiting, latest, held_until, frozen_at: None }
     }
 
-    /// Takes a range, unless the queue is full, or its partition has as much of it as is left for all others. Panics unless its batches fit its offsets and epoch (Rule: R5).
+    /// Enqueues a range, unless the queue is full or the partition already uses as much of it as would remain free.
+    ///
+    /// # Panics
+    /// If the range is empty or its batches do not match its offsets and leader epoch (R5).
     pub fn offer(&mut self, mut range: ReadyRange, now: Duration) -> Offered {
-        assert!(range.base < range.next, "a ready range has offsets");
-        assert!(!range.bytes.is_empty(), "a ready range has bytes");
-        debug_assert_eq!(crc32c::crc32c(&range.bytes), range.crc32c, "a ready range carries its own checksum");
+        assert!(range.base < range.next, "a ready range must contain offsets");
+        assert!(!range.bytes.is_empty(), "a ready range must contain bytes");
+        debug_assert_eq!(
+            crc32c::crc32c(&range.bytes),
+            range.crc32c,
+            "the checksum of a ready range must match its bytes"
+        );
         let batches = batches::check(&range.bytes, range.base, range.next, range.leader_epoch);
         let fits = batches.is_ok() || is_planted(Planted::SliceOverEpochEnd);
         assert!(fits, "ready range {}..{} of {}: {batches:?}", range.base, range.next, range.key);
@@ -203,12 +221,12 @@ impl Packer {
         Offered::Taken
     }
 
-    /// How long until an object is due: zero if it is, `None` if nothing waits.
+    /// Returns the time until the next object is due, which is zero if it is due now, or `None` if the queue is empty.
     #[must_use]
     pub fn due(&self, now: Duration) -> Option<Duration> {
         let oldest = self.queue.front()?.offered_at;
         if self.queued_bytes >= self.settings.object_bytes_max || self.queue.len() >= OBJECT_SLICES_MAX {
-            // It cannot grow: waiting would save no put.
+            // The object is full, so waiting would not save a PUT.
             return Some(Duration::ZERO);
         }
         let due = if self.queued_bytes >= self.settings.upload_bytes { oldest } else { self.window_end(oldest) };
@@ -216,13 +234,13 @@ impl Packer {
         Some(due.max(held).saturating_sub(now))
     }
 
-    /// The end of the window whose first range was offered then.
+    /// Returns the end of the window whose first range was enqueued at `first`.
     fn window_end(&self, first: Duration) -> Duration {
         let interval = self.settings.interval;
         self.frozen_at.filter(|frozen| (*frozen..*frozen + interval).contains(&first)).unwrap_or(first) + interval
     }
 
-    /// Takes the next object out of the queue if one is due and a PUT slot is free.
+    /// Dequeues the next object if one is due and a PUT slot is free.
     pub fn freeze(&mut self, now: Duration, slots_free: usize) -> Option<FrozenPlan> {
         if slots_free == 0 || self.due(now)? > Duration::ZERO {
             return None;
@@ -233,11 +251,15 @@ impl Packer {
         let bytes = ranges.iter().map(|range| range.bytes.len()).sum::<usize>();
         let slices = merge::slices(ranges);
         let bytes = u64::try_from(bytes).expect("usize fits u64");
-        assert_eq!(slices.iter().map(|slice| slice.length).sum::<u64>(), bytes, "no byte is lost by merging");
+        assert_eq!(
+            slices.iter().map(|slice| slice.length).sum::<u64>(),
+            bytes,
+            "merging must preserve the total length"
+        );
         Some(FrozenPlan { slices, bytes, oldest_at })
     }
 
-    /// The longest run of oldest ranges that fits an object; at least one.
+    /// Dequeues as many of the oldest ranges as fit into one object, and always at least one.
     fn take_oldest(&mut self) -> Vec<ReadyRange> {
         let mut bytes = 0;
         let fitting = self.queue.iter().take(OBJECT_SLICES_MAX).take_while(|range| {
@@ -252,7 +274,9 @@ impl Packer {
         let ranges: Vec<ReadyRange> = self.queue.drain(..count).collect();
         for range in &ranges {
             self.queued_bytes -= range.bytes.len();
-            let Entry::Occupied(mut own) = self.waiting.entry(range.key) else { unreachable!("what waits is counted") };
+            let Entry::Occupied(mut own) = self.waiting.entry(range.key) else {
+                unreachable!("every queued range is accounted for")
+            };
             *own.get_mut() -= range.bytes.len();
             if *own.get() == 0 {
                 own.remove();
@@ -261,30 +285,30 @@ impl Packer {
         ranges
     }
 
-    /// Takes ranges offered at or before `limit` out of the queue: they waited too long and their followers get bytes.
+    /// Dequeues the ranges that were enqueued at or before `limit`. Their followers fall back to direct replication.
     pub fn take_expired(&mut self, limit: Duration) -> Vec<ReadyRange> {
         let count = self.queue.iter().take_while(|range| range.offered_at <= limit).count();
         self.take_out(count)
     }
 
-    /// Holds objects back until then (cost ceiling).
+    /// Delays the next object until `until` to meet the PUT rate limit.
     pub fn hold(&mut self, until: Duration) {
         self.held_until = until;
     }
 
-    /// Bytes that wait.
+    /// Returns the total size of the queued ranges.
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
 
-    /// Ranges that wait.
+    /// Returns the number of queued ranges.
     #[must_use]
     pub fn queued_ranges(&self) -> usize {
         self.queue.len()
     }
 
-    /// When the oldest waiting range was offered.
+    /// Returns the time at which the oldest queued range was enqueued.
     #[must_use]
     pub fn oldest_at(&self) -> Option<Duration> {
         self.queue.front().map(|range| range.offered_at)

@@ -1,18 +1,20 @@
-//! Object keys as paths below a folder, for stores that keep objects as files. Pure.
+//! Maps object keys to relative file paths for the file store.
 //!
-//! Every part of a key between slashes becomes a folder, the last one a file whose name begins with `=`. Bytes other
-//! than letters, digits, `-` and `_` are written as `%` and two hexadecimal digits, an empty part as `%`. So no key
-//! leaves the folder, and an object `a` may stand beside objects `a/…`.
-//! Invariant: different keys have different paths, a path is read back to its key, and no name begins with a dot: those are
-//! free for what a store keeps beside its objects.
+//! Each slash-separated component of a key becomes a directory, except for the last, which becomes a file whose name
+//! starts with `=`. Bytes other than ASCII letters, digits, `-` and `_` are percent-encoded, and an empty component is
+//! written as `%`. As a result, no key can escape the root directory, and an object `a` can coexist with objects under
+//! `a/`.
+//!
+//! The mapping is reversible. No encoded name starts with a dot, which leaves such names free for the store's own
+//! files.
 
 use std::path::PathBuf;
 
-/// Longest encoded part; file systems stop at 255.
+/// The maximum length of an encoded component. File systems limit names to 255 bytes.
 const PART_LENGTH_MAX: usize = 240;
 const FILE_MARK: char = '=';
 
-/// Path below the folder; `None` if a part is too long.
+/// Returns the path of `key` relative to the root directory, or `None` if a component is too long.
 #[must_use]
 pub fn path_of(key: &str) -> Option<PathBuf> {
     let mut path = PathBuf::new();
@@ -26,7 +28,7 @@ pub fn path_of(key: &str) -> Option<PathBuf> {
     Some(path)
 }
 
-/// What a file or folder name means as a part of a key; `None` if it is not ours.
+/// Decodes a file or directory name into a key component. Returns `None` if the name is not a valid encoding.
 #[must_use]
 pub fn part_of(name: &str) -> Option<Part> {
     let (kind, encoded): (fn(String) -> Part, _) = match name.strip_prefix(FILE_MARK) {
@@ -36,12 +38,12 @@ pub fn part_of(name: &str) -> Option<Part> {
     decode(encoded).map(kind)
 }
 
-/// One part of a key.
+/// One component of an object key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Part {
-    /// More parts follow.
+    /// An inner component, stored as a directory.
     Folder(String),
-    /// The last part.
+    /// The last component, stored as a file.
     Object(String),
 }
 
@@ -75,7 +77,7 @@ fn decode(encoded: &str) -> Option<String> {
         bytes.push(digit()? * 16 + digit()?);
     }
     let part = String::from_utf8(bytes).ok()?;
-    // Anything spelled otherwise was not written by us.
+    // Reject non-canonical encodings, which this module never produces.
     (encode(&part) == encoded).then_some(part)
 }
 
@@ -84,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_key_leaves_the_folder() {
+    fn no_key_escapes_the_root_directory() {
         for key in ["../x", "/etc/passwd", "a/../../b", ".", "a/./b", "a//b", "\0", "ü/ß"] {
             let path = path_of(key).expect("short");
             assert!(path.is_relative(), "{key}");
@@ -94,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_read_back_to_their_keys() {
+    fn paths_round_trip_to_keys() {
         for key in ["a", "a/b", "a/b/00000000000000000001", "a//b/", "=x/=y", "%25", "ü/.."] {
             let path = path_of(key).expect("short");
             let mut parts = Vec::new();
@@ -108,8 +110,8 @@ mod tests {
     }
 
     #[test]
-    fn an_object_may_have_the_name_of_a_folder() {
-        assert_ne!(path_of("a").expect("short"), path_of("a/b").expect("short").parent().expect("a folder"));
+    fn object_and_directory_may_share_a_name() {
+        assert_ne!(path_of("a").expect("short"), path_of("a/b").expect("short").parent().expect("a directory"));
         assert_eq!(path_of(&"x".repeat(300)), None);
     }
 }

@@ -1,12 +1,13 @@
-//! What a replica gets instead of record bytes: the name and lengths of an object. Pure.
+//! The reference to a WAL object that a leader sends to a follower instead of record bytes.
 //!
-//! Path: from the combiner's finished PUT over the leader's WAL index and a Fetch response to the follower's GET.
-//! Big-endian, as Kafka:
+//! After an upload completes, the leader adds the reference to its WAL index and includes it in fetch responses. The
+//! encoding is big-endian, like the Kafka protocol:
 //! ```text
 //! bucket u8 · broker i32 · broker_epoch i64 · sequence u64 · object_length u32 · manifest_length u32 · get_end u32 ·
-//! manifest_crc32c u32 · excluded: count uvarint, u32 each (numbers of slices outside the leader's lineage)
+//! manifest_crc32c u32 · excluded: count uvarint, u32 each (indexes of slices that are not in the leader's log)
 //! ```
-//! Invariant: of a reference that was read, head ≤ `get_end` ≤ object, and the bucket is below `BUCKETS_MAX`.
+//! Decoding guarantees that `get_end` lies after the head and within the object, and that the bucket index is below
+//! `BUCKETS_MAX`.
 
 use bytes::{BufMut, BytesMut};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
@@ -16,71 +17,71 @@ use crate::limits::{BUCKETS_MAX, EXCLUDED_SLICES_MAX, OBJECT_LENGTH_MAX, OBJECT_
 use crate::object::{PRELUDE_LENGTH, head_length};
 use crate::wire::{Cursor, WalTagError, put_count};
 
-/// One object, by name and by what its head must be.
+/// Identifies a WAL object and carries the values that are needed to verify its head.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ObjectReference {
-    /// Which bucket; fixed per broker epoch (Rule: R13).
+    /// The index of the bucket, which is fixed for a broker epoch (R13).
     pub bucket: u8,
-    /// Who wrote it.
+    /// The broker that wrote the object.
     pub broker: BrokerId,
-    /// Which process of it.
+    /// The broker epoch of the writing process.
     pub broker_epoch: BrokerEpoch,
-    /// Number in the stream.
+    /// The sequence number of the object in its stream.
     pub sequence: u64,
-    /// Bytes of the whole object.
+    /// The length of the whole object in bytes.
     pub object_length: u32,
-    /// Bytes of its manifest, without the prelude.
+    /// The length of the manifest in bytes, excluding the prelude.
     pub manifest_length: u32,
-    /// CRC-32C of the manifest.
+    /// The CRC-32C of the manifest.
     pub manifest_crc32c: u32,
 }
 
 impl ObjectReference {
-    /// The stream the object belongs to.
+    /// Returns the stream that the object belongs to.
     #[must_use]
     pub fn stream(&self) -> StreamId {
         StreamId { broker: self.broker, broker_epoch: self.broker_epoch }
     }
 
-    /// The object's name.
+    /// Returns the key of the object in its bucket.
     #[must_use]
     pub fn key(&self, space: &KeySpace) -> ObjectKey {
         space.wal_object(self.stream(), self.sequence)
     }
 
-    /// Whether it belongs to the gapless stream of its writer.
+    /// Returns whether the object belongs to its writer's sequenced WAL stream.
     #[must_use]
     pub fn is_gapless(&self) -> bool {
         self.sequence >= GAPLESS
     }
 
-    /// Position of the first record byte.
+    /// Returns the length of the head, which is also the position of the first record byte.
     #[must_use]
     pub fn head_length(&self) -> u32 {
         self.manifest_length + PRELUDE_LENGTH
     }
 }
 
-/// An object as one fetch reply names it to one follower.
+/// An object reference in a fetch response, specific to the follower that receives it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReferencedObject {
-    /// Which object.
+    /// The referenced object.
     pub object: ObjectReference,
-    /// Position after the last slice that this follower wants: the GET reads `0..get_end`.
+    /// The end position of the last slice that this follower needs. The follower downloads `0..get_end`.
     pub get_end: u32,
-    /// Numbers of slices that must not be taken, ascending.
+    /// The indexes of the slices that the follower must not append, in ascending order.
     pub excluded: Vec<u32>,
 }
 
-/// Shortest binary form: no slice excluded.
+/// The encoded length of a reference without excluded slices.
 pub const REFERENCE_LENGTH_MIN: usize = 38;
 
 impl ReferencedObject {
     pub(crate) fn encode(&self, out: &mut BytesMut) {
-        assert!(self.excluded.len() <= EXCLUDED_SLICES_MAX, "excluded slices are bounded");
-        assert!(self.excluded.is_sorted(), "excluded slices ascend");
-        assert!(self.get_end > self.object.head_length(), "a reply names an object for at least one slice");
-        assert!(self.get_end <= self.object.object_length, "a reply names bytes inside the object");
+        assert!(self.excluded.len() <= EXCLUDED_SLICES_MAX, "too many excluded slices");
+        assert!(self.excluded.is_sorted(), "excluded slices must be sorted");
+        assert!(self.get_end > self.object.head_length(), "the referenced range must include at least one slice");
+        assert!(self.get_end <= self.object.object_length, "the referenced range must lie within the object");
         out.put_u8(self.object.bucket);
         out.put_i32(self.object.broker.get());
         out.put_i64(self.object.broker_epoch.get());

@@ -1,11 +1,11 @@
-//! A set of numbered rows: which partitions a list in the private Fetch tags speaks about. Pure.
+//! A compact set of partition indexes within a replica fetch session.
 //!
-//! Both sides of a fetch know the partitions by their numbers (`wal_tag`). Usually those that changed stand together, or
-//! are few, so they are written as runs:
+//! Leader and follower refer to the partitions of a session by index. The partitions that changed are usually few or
+//! adjacent, so the set is run-length encoded:
 //! ```text
-//! count of runs uvarint, each { rows skipped·2 + (1: longer than one row) uvarint · if longer: length − 2 uvarint }
+//! run count uvarint, each { indexes skipped·2 + (1 if length > 1) uvarint · if length > 1: length − 2 uvarint }
 //! ```
-//! Invariant: numbers ascend, and the memory of a set that was read grows with its bytes, not with the rows it names.
+//! The memory used by a decoded set is proportional to its encoded size, not to the number of indexes in it.
 
 use std::ops::Range;
 
@@ -14,38 +14,41 @@ use bytes::BytesMut;
 use crate::limits::ROWS_MAX;
 use crate::wire::{Cursor, WalTagError, put_count, put_uvarint};
 
-/// The set.
+/// A run-length encoded set of session partition indexes.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Rows {
-    /// Ascending, with at least one row between two of them.
+    /// Ascending runs, separated by at least one index.
     runs: Vec<Range<u32>>,
 }
 
 impl Rows {
-    /// Adds a row behind all others.
+    /// Appends an index.
+    ///
+    /// # Panics
+    /// If the index is out of range or not greater than all indexes in the set.
     pub fn push(&mut self, row: u32) {
-        assert!(row < ROWS_MAX, "rows are bounded");
+        assert!(row < ROWS_MAX, "session partition index is out of range");
         match self.runs.last_mut() {
             Some(run) if run.end == row => run.end += 1,
             last => {
-                assert!(last.is_none_or(|run| run.end < row), "rows ascend");
+                assert!(last.is_none_or(|run| run.end < row), "session partition indexes must be ascending");
                 self.runs.push(row..row + 1);
             }
         }
     }
 
-    /// The rows, ascending.
+    /// Iterates over the indexes in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
         self.runs.iter().cloned().flatten()
     }
 
-    /// How many there are.
+    /// Returns the number of indexes in the set.
     #[must_use]
     pub fn len(&self) -> usize {
         self.runs.iter().map(ExactSizeIterator::len).sum()
     }
 
-    /// Whether there are none.
+    /// Returns whether the set contains no index.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()
@@ -113,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn every_set_of_ten_rows_is_read_back() {
+    fn every_subset_of_ten_indexes_round_trips() {
         for set in 0_u32..1 << 10 {
             let rows: Rows = (0..10).filter(|row| set & (1 << row) != 0).collect();
             assert_eq!(rows.len(), usize::try_from(set.count_ones()).unwrap());
@@ -123,14 +126,14 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_neighbours_take_a_few_bytes_and_scattered_rows_one_each() {
+    fn adjacent_indexes_encode_as_one_run_and_scattered_ones_as_one_byte_each() {
         assert!(encoded(&(7..1007).collect()).len() <= 5);
         assert_eq!(encoded(&(0..100).map(|row| row * 50).collect()).len(), 101);
         assert_eq!(encoded(&Rows::default()), [0]);
     }
 
     #[test]
-    fn a_huge_run_is_refused_or_costs_no_memory() {
+    fn huge_run_is_rejected_or_decoded_without_expansion() {
         let last = ROWS_MAX - 1;
         let all = decoded(&encoded(&(0..=last).collect())).unwrap();
         assert_eq!((all.runs.len(), all.iter().last()), (1, Some(last)));
@@ -142,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_that_touch_are_one_run() {
+    fn rejects_adjacent_runs() {
         assert_eq!(decoded(&[2, 0, 0]), Err(WalTagError::Invalid { field: "rows" }));
         assert_eq!(decoded(&[2, 0, 2]).unwrap().iter().collect::<Vec<_>>(), [0, 2]);
     }

@@ -1,26 +1,28 @@
-//! A seal: what stands in the place of the next object of a gapless stream once its writer was fenced (Rule: R16). Pure.
+//! The seal that closes a sequenced WAL stream (R16).
+//!
+//! A successor writes the seal under the key of the stream's next object, which fences the previous writer.
 //!
 //! ```text
 //!  0  magic    8 bytes  "SAKIAWAL"
 //!  8  version  u16 = 1
-//! 10  flags    u16 = 1      little-endian; a reader of objects refuses it
+//! 10  flags    u16 = 1      little-endian; object readers reject this flag
 //! 12  zeros    20 bytes     no manifest, no records
 //! ```
-//! Invariant: all seals are equal, so it does not matter who of several made one; and shorter than any object, so a listing tells
-//! them apart.
+//! All seals are identical, so it does not matter which of several brokers writes one. A seal is shorter than any WAL
+//! object, so a listing can identify it by length.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::object::{MAGIC, PRELUDE_LENGTH, VERSION};
 
-/// Length of a seal.
+/// The length of a seal in bytes.
 pub const SEAL_LENGTH: u64 = 32;
 
 const _: () = assert!(PRELUDE_LENGTH == 32, "an object has at least a prelude and a manifest");
 
 const FLAG: u16 = 1;
 
-/// The bytes of a seal.
+/// Returns the encoded seal.
 #[must_use]
 pub fn seal() -> Bytes {
     let mut out = BytesMut::with_capacity(32);
@@ -31,7 +33,7 @@ pub fn seal() -> Bytes {
     out.freeze()
 }
 
-/// Whether an object that begins with these bytes is a seal.
+/// Returns whether `bytes` is exactly a seal.
 #[must_use]
 pub fn is_seal(bytes: &[u8]) -> bool {
     bytes == seal()
@@ -43,7 +45,7 @@ mod tests {
     use crate::object::{ObjectError, read_prelude};
 
     #[test]
-    fn a_seal_is_no_object_and_has_these_bytes() {
+    fn seal_matches_golden_bytes_and_is_not_a_valid_object() {
         assert_eq!(&seal()[..], b"SAKIAWAL\x01\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0");
         assert!(is_seal(&seal()));
         assert!(!is_seal(&seal()[..31]));

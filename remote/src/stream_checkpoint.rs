@@ -1,19 +1,22 @@
-//! A checkpoint of a gapless stream: what its objects held last of each partition, and how logs stood (Rule: R21). Pure.
+//! The checkpoint format of a sequenced WAL stream (R21).
+//!
+//! A checkpoint records the last slice of each partition in the stream, and the state of selected logs.
 //!
 //! ```text
 //!  0  magic    8 bytes  "SAKIAEND"
 //!  8  version  u16 = 2      little-endian
 //! 10  count    u32
-//! 14  rows     topic id 16 bytes · partition i32 · last object u64 · end i64      36 bytes each, in order of the partitions
-//!     count    u32                                                               from here on not in version 1
-//!     logs     topic id 16 bytes · partition i32 · ended at i64 · started at i64
+//! 14  slices   topic id 16 bytes · partition i32 · last object u64 · end i64   36 bytes each, sorted by partition
+//!     count    u32                                                             this and logs: since version 2
+//!     logs     topic id 16 bytes · partition i32 · log end offset i64 · log start offset i64
 //!              epochs u32, each: leader epoch i32 · first offset i64
-//!              producers u32 · snapshot of the producer state, Kafka's file
-//!     crc32c   u32 over all before it
+//!              length u32 · producer state snapshot in Kafka's format
+//!     crc32c   u32 over all preceding bytes
 //! ```
-//! Its name ends with the number of objects that it covers: all of them stand, or were deleted. Whoever opens a run reads the newest
-//! one and what follows, instead of every object that the stream ever had; and where a partition's objects were all deleted, this
-//! alone still says where it ends. Who has no log at all goes on where one stood.
+//! The key of a checkpoint ends with the number of objects that it covers, all of which were uploaded successfully.
+//! Recovery reads the newest checkpoint and the objects after it instead of the whole stream. A checkpoint preserves a
+//! partition's end offset after all of its objects have been deleted, and lets a broker without a local log resume from
+//! the recorded log state.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey, Uuid};
@@ -22,59 +25,59 @@ use std::collections::BTreeMap;
 const MAGIC: &[u8; 8] = b"SAKIAEND";
 const VERSION: u16 = 2;
 
-/// The first one, without logs.
+/// The first format version, which has no log states.
 const VERSION_OF_ROWS: u16 = 1;
 
-/// What a stream holds last of a partition.
+/// The last slice of a partition in a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LastSlice {
-    /// Number of the object.
+    /// The number of the object that contains the slice.
     pub object: u64,
-    /// Offset after its last record.
+    /// The offset after the slice's last record.
     pub end: Offset,
 }
 
-/// How a log stood when the bucket held it up to its end: what another one needs that goes on there.
+/// The state of a log at a point when all of its records had been uploaded. Another broker can resume the log from this
+/// state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogState {
-    /// Its end.
+    /// The log end offset.
     pub end: Offset,
-    /// Its first offset.
+    /// The log start offset.
     pub start: Offset,
-    /// Leaderships that wrote it, oldest first.
+    /// The leader epochs of the log with their start offsets, oldest first.
     pub epochs: Vec<(LeaderEpoch, Offset)>,
-    /// `<offset>.snapshot` of its end.
+    /// The producer state snapshot at the log end offset, in the format of Kafka's `<offset>.snapshot` files.
     pub producers: Bytes,
 }
 
-/// By partition.
+/// The last slice of each partition.
 pub type LastSlices = BTreeMap<PartitionKey, LastSlice>;
 
-/// By partition.
+/// The checkpointed log state of each partition.
 pub type LogStates = BTreeMap<PartitionKey, LogState>;
 
-/// What a checkpoint says.
+/// A decoded checkpoint of a sequenced WAL stream.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Checkpoint {
-    /// Of every partition that the stream had something of.
+    /// The last slice of every partition that has appeared in the stream.
     pub last: LastSlices,
-    /// Of those that only one broker has on its disk.
+    /// The log states of the partitions that only one broker stores on disk.
     pub logs: LogStates,
 }
 
 impl LogState {
-    /// Bytes that it takes in a checkpoint.
+    /// Returns the number of bytes that this state occupies in a checkpoint.
     #[must_use]
     pub fn encoded_length(&self) -> usize {
         44 + 12 * self.epochs.len() + self.producers.len()
     }
 }
 
-/// The bytes of a checkpoint.
+/// Encodes a checkpoint in the current format version.
 #[must_use]
 pub fn encode(checkpoint: &Checkpoint) -> Bytes {
-    let count =
-        |len: usize| u32::try_from(len).expect("a cluster has fewer partitions, and a log fewer leaders and producers");
+    let count = |len: usize| u32::try_from(len).expect("checkpoint counts and lengths fit in u32");
     let mut out = BytesMut::new();
     out.extend_from_slice(MAGIC);
     out.put_u16_le(VERSION);
@@ -107,7 +110,8 @@ fn put_key(out: &mut BytesMut, key: &PartitionKey) {
     out.put_i32_le(key.partition.get());
 }
 
-/// Reads the bytes of [`encode`], also of earlier versions; `None` if they are anything else.
+/// Decodes a checkpoint of the current or an earlier version. Returns `None` if it is corrupt or has an unknown
+/// version.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<Checkpoint> {
     let (body, crc) = bytes.split_last_chunk::<4>()?;
@@ -146,7 +150,7 @@ fn take_log(rest: &mut &[u8]) -> Option<LogState> {
     rise(&epochs).then(|| LogState { end, start, epochs, producers: Bytes::copy_from_slice(producers) })
 }
 
-/// Whether leaderships follow one another as they do in every log, each with a later record: logs are built on that.
+/// Returns whether both the leader epochs and their start offsets are strictly increasing, as the log requires.
 pub(crate) fn rise(epochs: &[(LeaderEpoch, Offset)]) -> bool {
     epochs.is_sorted_by(|(epoch, start), (later, next)| epoch < later && start < next)
 }
@@ -186,7 +190,7 @@ mod tests {
         Checkpoint { last: [(key(0), last(7, 100)), (key(3), last(2, 5))].into(), logs: [(key(0), log)].into() }
     }
 
-    /// Magic, version and rows.
+    /// Returns the encoded magic, version and last slices of the sample checkpoint.
     fn rows(version: u8) -> Vec<u8> {
         let mut bytes = [b"SAKIAEND".as_slice(), &[version, 0, 2, 0, 0, 0]].concat();
         bytes.extend([[1; 16].as_slice(), &[0; 4], &[7, 0, 0, 0, 0, 0, 0, 0], &[100, 0, 0, 0, 0, 0, 0, 0]].concat());
@@ -202,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_comes_back_and_a_damaged_one_does_not() {
+    fn checkpoint_round_trips_and_corruption_is_detected() {
         for checkpoint in [checkpoint(), Checkpoint::default()] {
             assert_eq!(decode(&encode(&checkpoint)), Some(checkpoint));
         }
@@ -216,17 +220,17 @@ mod tests {
     }
 
     #[test]
-    fn leaderships_that_no_log_has_are_refused() {
+    fn rejects_leader_epochs_that_are_not_increasing() {
         for (epoch, start) in [(0, 50), (6, 0)] {
             let mut checkpoint = checkpoint();
-            let log = checkpoint.logs.get_mut(&key(0)).expect("it is there");
+            let log = checkpoint.logs.get_mut(&key(0)).expect("the sample has this log");
             log.epochs = vec![(LeaderEpoch::new(0), Offset::ZERO), (LeaderEpoch::new(epoch), Offset::new(start))];
             assert_eq!(decode(&encode(&checkpoint)), None);
         }
     }
 
     #[test]
-    fn golden_bytes_of_a_checkpoint() {
+    fn checkpoint_matches_golden_bytes() {
         let mut expected = rows(2);
         expected.extend([1, 0, 0, 0]);
         let log = expected.len();
@@ -238,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_of_the_first_version_is_read_and_one_of_a_later_one_is_not() {
+    fn decodes_version_1_and_rejects_unknown_version() {
         let known = Checkpoint { logs: LogStates::new(), ..checkpoint() };
         assert_eq!(decode(&with_crc(rows(1))), Some(known));
         assert_eq!(decode(&with_crc(rows(3))), None);

@@ -1,4 +1,4 @@
-//! Ready ranges and objects for the tests of this crate.
+//! Builders of ready ranges and WAL objects for tests.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ pub(crate) fn key(topic: u8, partition: i32) -> PartitionKey {
     PartitionKey { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(partition) }
 }
 
-/// One batch `base..next` at epoch 4 with `body` bytes behind its header, followed by broker 2.
+/// Builds a range with one batch at leader epoch 4 and `body` bytes after the batch header. Its only follower is broker
+/// 2.
 pub(crate) fn range(key: PartitionKey, offsets: std::ops::Range<i64>, body: usize) -> ReadyRange {
     let records = i32::try_from(offsets.end - offsets.start).unwrap();
     let bytes = Bytes::from(batch(offsets.start, records, 4, body));
@@ -75,7 +76,7 @@ pub(crate) fn object(sequence: u64, ranges: Vec<ReadyRange>) -> FrozenObject {
     FrozenObject::new(&space(), identity(sequence), plan(ranges))
 }
 
-/// All bytes of an object as the bucket would hold them.
+/// Returns the whole object as one buffer, as it would be stored in the bucket.
 pub(crate) fn joined(object: &FrozenObject) -> Bytes {
     object.put().parts.concat().into()
 }

@@ -1,9 +1,10 @@
-//! Closed segments in the slow store (KIP-405). Pure.
+//! The object formats and metadata records of tiered storage (KIP-405).
 //!
-//! Path: a closed segment → parts of whole batches, and their [`contents`] → objects with names of [`key`] → events of
-//! `__remote_log_metadata` ([`event`]), by which every broker knows them.
-//! A segment is several objects and not one: a part is what is written at once and read at once. So a copy holds one part in memory, a
-//! reader needs no index of positions, and no store has to know uploads in parts.
+//! A closed segment is uploaded as several *parts* of whole batches, plus a manifest that describes them. Records in
+//! `__remote_log_metadata` make the segment known to all brokers.
+//!
+//! Each part is a separate object that is written and read in one request. As a result, an upload holds only one part
+//! in memory, readers need no position index, and stores need not support multipart uploads.
 
 pub mod contents;
 pub mod event;
@@ -13,7 +14,7 @@ pub use contents::{Aborted, Contents, Part};
 pub use event::{Copied, SegmentChange, SegmentState, TierEvent, TierSegment};
 pub use key::TierSpace;
 
-/// The topic that says what lies in the slow store.
+/// The internal topic that holds the metadata of remote log segments.
 pub const TIER_METADATA_TOPIC: &str = "__remote_log_metadata";
 
 /// The number of replicas that must hold an event of [`TIER_METADATA_TOPIC`] before it is committed.

@@ -1,7 +1,7 @@
-//! Reads `remote.wal.storage.url`. Pure.
+//! Parses object store URLs such as `remote.wal.storage.url`.
 //!
-//! The scheme chooses the store, and each has its own form: [`s3`], [`gs`], [`az`], [`file`]. Values may be percent-encoded. Anything
-//! not understood is an error with the remedy: a typing mistake must not choose another bucket. Several buckets are read by [`zones`].
+//! The scheme selects the store: `s3`, `gs`, `az` or `file`. Values may be percent-encoded. Parsing is strict, so that
+//! a typo cannot silently select a different bucket. The [`zones`] module parses lists of several buckets.
 
 mod az;
 mod file;
@@ -16,20 +16,20 @@ pub use file::FileUrl;
 pub use gs::GsUrl;
 pub use s3::{Addressing, S3Url};
 
-/// Where a bucket is.
+/// A parsed object store URL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StorageUrl {
-    /// S3 and what speaks its protocol.
+    /// Amazon S3 or an S3-compatible service.
     S3(S3Url),
-    /// Google Cloud Storage.
+    /// A Google Cloud Storage bucket.
     Gs(GsUrl),
-    /// Azure Blob Storage.
+    /// An Azure Blob Storage container.
     Az(AzUrl),
-    /// A folder of a volume that all brokers share.
+    /// A directory on a volume that all brokers share.
     File(FileUrl),
 }
 
-/// What is wrong with the setting.
+/// The reason why a storage URL is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("remote.wal.storage.url: {why}")]
 pub struct UrlError {
@@ -37,7 +37,7 @@ pub struct UrlError {
 }
 
 impl UrlError {
-    /// The same without the name of the setting.
+    /// Returns the error message without the name of the config key.
     #[must_use]
     pub fn why(&self) -> &str {
         &self.why
@@ -45,7 +45,10 @@ impl UrlError {
 }
 
 impl StorageUrl {
-    /// Reads the setting.
+    /// Parses a single storage URL.
+    ///
+    /// # Errors
+    /// [`UrlError`] if the scheme, a name or a query parameter is invalid.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let (scheme, rest) = text.split_once("://").unwrap_or((text, ""));
         match scheme {
@@ -59,7 +62,8 @@ impl StorageUrl {
         }
     }
 
-    /// Whether all of the bucket lies in one availability zone, and may be lost with it: S3 Express, and any volume.
+    /// Returns whether the bucket is confined to one availability zone and can be lost with it. This applies to S3
+    /// Express and to all file stores.
     #[must_use]
     pub fn is_zonal(&self) -> bool {
         match self {
@@ -69,7 +73,7 @@ impl StorageUrl {
         }
     }
 
-    /// What all names in the bucket begin with; no outer slashes; may be empty.
+    /// Returns the key prefix without leading or trailing slashes. It may be empty.
     #[must_use]
     pub fn prefix(&self) -> &str {
         match self {
@@ -96,14 +100,15 @@ fn wrong(why: String) -> UrlError {
     UrlError { why }
 }
 
-/// Bucket, prefix, and what stands behind the `?`.
+/// Splits the text after the scheme into the bucket, the prefix and the query string.
 fn split(rest: &str) -> Result<(String, String, &str), UrlError> {
     let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
     Ok((decode(bucket)?, decode(prefix)?.trim_matches('/').to_owned(), query))
 }
 
-/// Looks at the name of a bucket, account or container, in which `marks` may stand.
+/// Validates a bucket, account or container name. `punctuation` lists the characters allowed besides lower-case letters
+/// and digits.
 fn check_name(what: &str, name: &str, marks: &[char]) -> Result<(), UrlError> {
     if !(3..=63).contains(&name.len()) {
         return Err(wrong(format!("{what} name {name:?} must have 3 to 63 characters")));
@@ -112,7 +117,8 @@ fn check_name(what: &str, name: &str, marks: &[char]) -> Result<(), UrlError> {
     if !name.chars().all(|c| plain(c) || marks.contains(&c)) || !name.starts_with(plain) || !name.ends_with(plain) {
         let marks: String = marks.iter().map(|mark| format!(", '{mark}'")).collect();
         return Err(wrong(format!(
-            "{what} name {name:?} may have lower-case letters, digits{marks}, and begins and ends with a letter or digit"
+            "{what} name {name:?} may contain only lower-case letters, digits{marks}, and must begin and end \
+                 with a letter or digit"
         )));
     }
     Ok(())
@@ -128,7 +134,7 @@ fn check_endpoint(endpoint: &str) -> Result<String, UrlError> {
     }
 }
 
-/// What stands behind the `?`, each name once.
+/// The decoded query parameters, each of which appears at most once.
 struct Parameters(Vec<(&'static str, String)>);
 
 impl Parameters {
@@ -137,10 +143,13 @@ impl Parameters {
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').ok_or_else(|| wrong(format!("{pair:?} has no value")))?;
             let Some(known) = known.iter().find(|known| **known == name) else {
-                return Err(wrong(format!("{name:?} is not known; known are {}", known.join(", "))));
+                return Err(wrong(format!(
+                    "unknown parameter {name:?}; supported parameters are {}",
+                    known.join(", ")
+                )));
             };
             if read.0.iter().any(|(earlier, _)| earlier == known) {
-                return Err(wrong(format!("{name} is given twice")));
+                return Err(wrong(format!("{name} is specified twice")));
             }
             if value.is_empty() {
                 return Err(wrong(format!("{name} is empty")));

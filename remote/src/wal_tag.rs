@@ -1,20 +1,21 @@
-//! The private tagged fields of Fetch between our own brokers: tag 23040 in request and response. Pure.
+//! The remote WAL tagged field (tag 23040) of Fetch requests and responses between Sakia brokers.
 //!
-//! Path: follower's fetcher → leader's Fetch, and the reply back. Every Fetch of a replica has it.
+//! Every replica fetch carries this field. A fetch that lists partitions in the standard Kafka fields starts a session
+//! on its connection, and the partitions are indexed from 0 in request order. Later requests and responses refer to
+//! partitions by index and contain only changes. A response uses Kafka's partition entries only for errors, diverging
+//! epochs and record bytes.
 //!
-//! A fetch with Kafka's rows begins a table at its connection: its partitions are numbered in request order, from 0 on. Later
-//! fetches have no such rows and say only what changed; answers tell what is new by the same numbers. Kafka's rows stand in an
-//! answer for errors, diverging epochs and record bytes alone. Big-endian, as Kafka; `rows` is a set of numbers ([`Rows`]):
+//! The encoding is big-endian, like the Kafka protocol. `indexes` is an [`IndexSet`]:
 //! ```text
 //! request:  version u8 = 2 · flags u8 (1 = wants references) · session u64 · number u64 ·
-//!           changes: rows, each { growth of the stored end·2 + (1: more changed) uvarint · if so:
-//!             flags u8 (1 = rests, 2 = wants bytes) · last epoch i32 · log start i64 · if 2: bytes until i64 }
+//!           changes: indexes, each { written offset delta·2 + (1 if state follows) uvarint · state:
+//!             flags u8 (1 = paused, 2 = fallback) · last epoch i32 · log start i64 · if 2: fallback until i64 }
 //! response: version u8 = 2 · mode u8 (0 references, 1 fallback) · objects: count uvarint, each a reference ·
-//!           named: rows · news: rows, each { growth of the high watermark·2 + (1: log start grew) uvarint · if so:
-//!             growth of the log start uvarint }
+//!           referenced: indexes · updates: indexes, each { high watermark delta·2 + (1 if log start follows)
+//!             uvarint · log start delta uvarint }
 //! ```
-//! Growth counts from what was said or told before in this table; high watermark and log start begin at 0.
-//! Invariant: what is encoded is read back equal; damaged bytes are an error, never a panic.
+//! Deltas are relative to the previous value in the session. The high watermark and the log start offset start at 0.
+//! Decoding malformed input returns an error and never panics.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta};
@@ -30,96 +31,97 @@ const FLAG_WANTS_REFERENCES: u8 = 1;
 const FLAG_RESTS: u8 = 1;
 const FLAG_BYTES_UNTIL: u8 = 2;
 
-/// What a follower asks for.
+/// The form in which a follower wants to receive records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wants {
-    /// Record bytes only: its breaker for the bucket is open.
+    /// The follower wants record bytes only, because its circuit breaker for the bucket is open.
     Bytes,
-    /// References where the leader has them.
+    /// The follower wants object references whenever the leader has them.
     References,
 }
 
-/// Place of a fetch among all fetches of one follower process at this leader, counted by the follower: connections are
-/// accepted in another order than they were opened in, so the leader cannot count them (Rule: R11). Later ones are greater.
+/// Orders the fetches that one follower process sends to a leader. Later fetches compare greater.
+///
+/// The follower assigns these numbers because the leader may accept connections in a different order than they were
+/// opened (R11).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct FetchPlace {
-    /// Session: grows with each begin anew.
+    /// The session number, which increases with each new session.
     pub session: u64,
-    /// Fetch: grows by one with each, over all sessions.
+    /// The fetch number, which increases by one with each fetch across all sessions.
     pub number: u64,
 }
 
-/// What changed in a row since the fetch before.
+/// The changes to one partition since the previous fetch request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Change {
-    /// Its number.
+    /// The index of the partition in the session.
     pub row: u32,
-    /// How far the stored end grew.
+    /// How far the follower's written offset has advanced.
     pub growth: OffsetDelta,
-    /// Everything else, if any of it changed.
+    /// The remaining fetch state, present only if any of it has changed.
     pub state: Option<RowState>,
 }
 
-/// What of a row changes rarely.
+/// The part of a follower's fetch state for a partition that rarely changes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct RowState {
-    /// The partition rests after a refusal: it is not asked for.
+    /// Whether fetching is paused while the follower backs off after a partition error.
     pub rests: bool,
-    /// Epoch of its last stored record.
+    /// The leader epoch of the last record that the follower has written.
     pub last_epoch: Option<LeaderEpoch>,
-    /// First offset of the follower's log.
+    /// The follower's log start offset.
     pub log_start: Option<Offset>,
-    /// First offset that may be referenced again: it must get bytes below, whatever the leader has in the bucket
-    /// (Rule: R12).
+    /// The leader must send record bytes below this offset, even if it has object references for them (R12).
     pub bytes_until: Option<Offset>,
 }
 
-/// The tag of a request.
+/// The value of the tagged field in a Fetch request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WalRequest {
-    /// Which fetch this is.
+    /// The position of this request among the follower's fetches.
     pub place: FetchPlace,
-    /// References or bytes.
+    /// Whether the follower accepts object references.
     pub wants: Wants,
-    /// Changes, by ascending row.
+    /// The partitions that changed, in ascending index order.
     pub changes: Vec<Change>,
 }
 
-/// Whether the leader is able to hand out references now.
+/// Indicates whether the leader can currently serve object references.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReplyMode {
-    /// The usual state.
+    /// The leader serves references normally.
     References,
-    /// The leader's uploads are behind; it sends bytes.
+    /// The leader's uploads are lagging, so it sends record bytes.
     Fallback,
 }
 
-/// What a follower is told of a row that it was not told before.
+/// An advance of a partition's high watermark or log start offset since the previous response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct News {
-    /// Its number.
+    /// The index of the partition in the session.
     pub row: u32,
-    /// How far the high watermark grew.
+    /// How far the high watermark has advanced.
     pub high_watermark: OffsetDelta,
-    /// How far the log start grew.
+    /// How far the log start offset has advanced.
     pub log_start: OffsetDelta,
 }
 
-/// The tag of a response.
+/// The value of the tagged field in a Fetch response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WalResponse {
-    /// State of the leader.
+    /// Whether the leader is serving references or has fallen back to record bytes.
     pub mode: ReplyMode,
-    /// Objects to GET, in the order in which they were written.
+    /// The objects to download, in the order in which they were written.
     pub objects: Vec<ReferencedObject>,
-    /// The rows that the objects are for: if one cannot be read, these lack something.
+    /// The partitions that have data in `objects`. They may be missing records if a download fails.
     pub named: Rows,
-    /// News, by ascending row.
+    /// The watermark updates, in ascending index order.
     pub news: Vec<News>,
 }
 
 impl WalRequest {
-    /// Its binary form, without tag and length.
+    /// Encodes the value of the tagged field, without the tag number and length.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(32 + self.changes.len() * 2);
@@ -143,7 +145,10 @@ impl WalRequest {
         out.freeze()
     }
 
-    /// Reads the value of the tag.
+    /// Decodes the value of the tagged field.
+    ///
+    /// # Errors
+    /// [`WalTagError`] if the value is malformed or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<Self, WalTagError> {
         let mut cursor = Cursor::new(bytes);
         check_version(&mut cursor)?;
@@ -153,7 +158,7 @@ impl WalRequest {
             _ => return Err(WalTagError::Invalid { field: "flags" }),
         };
         let place = FetchPlace { session: cursor.u64("session")?, number: cursor.u64("number")? };
-        let rows = Rows::decode(&mut cursor, "changed rows")?;
+        let rows = Rows::decode(&mut cursor, "changed partitions")?;
         cursor.has("changes", rows.len(), 1)?;
         let changes = rows.iter().map(|row| Change::decode(row, &mut cursor)).collect::<Result<Vec<_>, _>>()?;
         cursor.finish()?;
@@ -169,11 +174,11 @@ fn check_version(cursor: &mut Cursor<'_>) -> Result<(), WalTagError> {
 }
 
 fn put_growth(out: &mut BytesMut, growth: OffsetDelta, follows: Follows) {
-    let growth = u64::try_from(growth.get()).expect("a growth is not negative");
+    let growth = u64::try_from(growth.get()).expect("an offset delta is never negative");
     put_uvarint(out, growth * 2 + u64::from(follows == Follows::More));
 }
 
-/// What stands behind a growth.
+/// Indicates whether more fields follow an encoded delta.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Follows {
     Nothing,
@@ -191,7 +196,7 @@ fn delta(value: u64, field: &'static str) -> Result<OffsetDelta, WalTagError> {
 
 impl Change {
     fn decode(row: u32, cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
-        let (growth, follows) = growth(cursor, "stored end")?;
+        let (growth, follows) = growth(cursor, "written offset")?;
         let state = (follows == Follows::More).then(|| RowState::decode(cursor)).transpose()?;
         Ok(Self { row, growth, state })
     }
@@ -209,16 +214,17 @@ impl RowState {
     }
 
     fn decode(cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
-        let flags = cursor.u8("row flags")?;
+        let flags = cursor.u8("partition flags")?;
         if flags & !(FLAG_RESTS | FLAG_BYTES_UNTIL) != 0 {
-            return Err(WalTagError::Invalid { field: "row flags" });
+            return Err(WalTagError::Invalid { field: "partition flags" });
         }
         let last_epoch = LeaderEpoch::from_wire(cursor.i32("last epoch")?);
         let log_start = Offset::from_wire(cursor.i64("log start")?);
         let bytes_until = match flags & FLAG_BYTES_UNTIL {
             0 => None,
             _ => Some(
-                Offset::from_wire(cursor.i64("bytes until")?).ok_or(WalTagError::Invalid { field: "bytes until" })?,
+                Offset::from_wire(cursor.i64("fallback offset")?)
+                    .ok_or(WalTagError::Invalid { field: "fallback offset" })?,
             ),
         };
         Ok(Self { rests: flags & FLAG_RESTS != 0, last_epoch, log_start, bytes_until })
@@ -237,10 +243,10 @@ impl News {
 }
 
 impl WalResponse {
-    /// Its binary form, without tag and length.
+    /// Encodes the value of the tagged field, without the tag number and length.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        assert!(self.objects.len() <= REPLY_OBJECTS_MAX, "objects of a reply are bounded");
+        assert!(self.objects.len() <= REPLY_OBJECTS_MAX, "too many object references in one response");
         let capacity = 16 + self.objects.len() * REFERENCE_LENGTH_MIN + self.news.len() * 2;
         let mut out = BytesMut::with_capacity(capacity);
         out.put_u8(VERSION);
@@ -253,12 +259,12 @@ impl WalResponse {
             object.encode(&mut out);
         }
         self.named.encode(&mut out);
-        self.news.iter().map(|news| news.row).collect::<Rows>().encode(&mut out);
-        for news in &self.news {
-            match u64::try_from(news.log_start.get()).expect("a growth is not negative") {
-                0 => put_growth(&mut out, news.high_watermark, Follows::Nothing),
+        self.news.iter().map(|update| update.row).collect::<Rows>().encode(&mut out);
+        for update in &self.news {
+            match u64::try_from(update.log_start.get()).expect("an offset delta is never negative") {
+                0 => put_growth(&mut out, update.high_watermark, Follows::Nothing),
                 log_start => {
-                    put_growth(&mut out, news.high_watermark, Follows::More);
+                    put_growth(&mut out, update.high_watermark, Follows::More);
                     put_uvarint(&mut out, log_start);
                 }
             }
@@ -266,7 +272,10 @@ impl WalResponse {
         out.freeze()
     }
 
-    /// Reads the value of the tag.
+    /// Decodes the value of the tagged field.
+    ///
+    /// # Errors
+    /// [`WalTagError`] if the value is malformed or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<Self, WalTagError> {
         let mut cursor = Cursor::new(bytes);
         check_version(&mut cursor)?;
@@ -277,9 +286,9 @@ impl WalResponse {
         };
         let count = cursor.count("objects", REFERENCE_LENGTH_MIN, REPLY_OBJECTS_MAX)?;
         let objects = (0..count).map(|_| ReferencedObject::decode(&mut cursor)).collect::<Result<Vec<_>, _>>()?;
-        let named = Rows::decode(&mut cursor, "named rows")?;
-        let rows = Rows::decode(&mut cursor, "rows with news")?;
-        cursor.has("news", rows.len(), 1)?;
+        let named = Rows::decode(&mut cursor, "referenced partitions")?;
+        let rows = Rows::decode(&mut cursor, "updated partitions")?;
+        cursor.has("watermark updates", rows.len(), 1)?;
         let news = rows.iter().map(|row| News::decode(row, &mut cursor)).collect::<Result<Vec<_>, _>>()?;
         cursor.finish()?;
         Ok(Self { mode, objects, named, news })
@@ -344,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_equal_their_golden_bytes_and_are_read_back() {
+    fn tags_match_golden_bytes_and_round_trip() {
         golden("fetch-request-tag-2.bin", &request().encode());
         golden("fetch-response-tag-2.bin", &response().encode());
         assert_eq!(WalRequest::decode(&request().encode()), Ok(request()));
@@ -352,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reference_without_exclusions_has_38_bytes() {
+    fn reference_without_exclusions_is_38_bytes() {
         let mut one = response();
         one.objects.truncate(1);
         let none = WalResponse { objects: Vec::new(), ..one.clone() };
@@ -361,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn every_prefix_is_refused_and_trailing_bytes_too() {
+    fn rejects_truncated_input_and_trailing_bytes() {
         let (asked, answered) = (request().encode(), response().encode());
         for end in 0..asked.len() {
             assert!(WalRequest::decode(&asked[..end]).is_err(), "request of {end} bytes");
@@ -375,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_partitions_that_grow_take_a_byte_each_in_request_and_response() {
+    fn small_delta_takes_one_byte_per_partition() {
         let changes = (0..1000).map(|row| Change { row, growth: OffsetDelta::new(60), state: None });
         let asked = WalRequest { changes: changes.collect(), ..request() };
         assert!(asked.encode().len() < 1030, "{} bytes", asked.encode().len());
@@ -386,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_bytes_never_panic() {
+    fn corrupt_input_never_panics() {
         let (asked, answered) = (request().encode(), response().encode());
         for (bytes, bit) in [&asked, &answered].into_iter().flat_map(|bytes| (0..8).map(move |bit| (bytes, bit))) {
             for position in 0..bytes.len() {
@@ -404,20 +413,20 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_told_apart_from_damage() {
+    fn distinguishes_unsupported_version_from_corruption() {
         let mut bytes = request().encode().to_vec();
         bytes[0] = 3;
         assert_eq!(WalRequest::decode(&bytes), Err(WalTagError::Version { version: 3 }));
     }
 
     #[test]
-    fn a_huge_count_is_refused_before_memory_is_taken() {
+    fn rejects_huge_count_before_allocating() {
         assert!(WalResponse::decode(&[2, 0, 0xff, 0xff, 0xff, 0xff, 0x0f]).is_err());
-        // One run of 200,000 rows, and nothing about any of them.
+        // This encodes one run of 200,000 indexes, with no entry for any of them.
         let run = [1, 1, 0xbe, 0x9a, 0x0c];
         let asked = [&[2, 1][..], &[0; 16], &run].concat();
         assert_eq!(WalRequest::decode(&asked), Err(WalTagError::Short { field: "changes" }));
         let answered = [&[2, 0, 0][..], &run, &run].concat();
-        assert_eq!(WalResponse::decode(&answered), Err(WalTagError::Short { field: "news" }));
+        assert_eq!(WalResponse::decode(&answered), Err(WalTagError::Short { field: "watermark updates" }));
     }
 }

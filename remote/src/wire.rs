@@ -1,34 +1,34 @@
-//! A cursor over big-endian bytes from a peer, for the private Fetch tags. Pure.
+//! Encoding primitives for Sakia's tagged fields in Fetch requests and responses.
 //!
-//! Invariant: no count is believed before the bytes for it are there.
+//! The input comes from the network, so every count is checked against the remaining bytes before memory is allocated.
 
 use bytes::{BufMut, BytesMut};
 
-/// Why a private tag cannot be read.
+/// The reason why the remote WAL tagged field of a Fetch request or response cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WalTagError {
-    /// Written by a newer release; the peer must not send it to us.
-    #[error("version {version} of the private fetch tag is not known")]
+    /// The version is unsupported, probably because the peer runs a newer release.
+    #[error("unsupported version {version} of the remote WAL fetch tag")]
     Version {
-        /// Version found.
+        /// The version that the peer sent.
         version: u8,
     },
-    /// Bytes are missing.
-    #[error("private fetch tag ends inside {field}")]
+    /// The input ends in the middle of a field.
+    #[error("remote WAL fetch tag is truncated in {field}")]
     Short {
-        /// Where.
+        /// The name of the incomplete field.
         field: &'static str,
     },
-    /// A value that no peer of ours writes.
-    #[error("private fetch tag has an invalid {field}")]
+    /// A field has a value that a correct peer never sends.
+    #[error("remote WAL fetch tag has an invalid {field}")]
     Invalid {
-        /// Which.
+        /// The name of the invalid field.
         field: &'static str,
     },
-    /// More bytes than the tag has fields.
-    #[error("private fetch tag has {count} bytes too many")]
+    /// The input continues after the last field.
+    #[error("remote WAL fetch tag has {count} trailing bytes")]
     Trailing {
-        /// How many.
+        /// The number of trailing bytes.
         count: usize,
     },
 }
@@ -84,7 +84,7 @@ impl<'a> Cursor<'a> {
         Err(WalTagError::Invalid { field })
     }
 
-    /// A count of elements with at least `element_bytes` each, at most `bound`.
+    /// Reads an element count of at most `bound`, and checks that `element_bytes` remain for each element.
     pub(crate) fn count(
         &mut self,
         field: &'static str,
@@ -99,7 +99,7 @@ impl<'a> Cursor<'a> {
         Ok(count)
     }
 
-    /// Refuses what cannot be there: so many elements of at least `element_bytes` each.
+    /// Fails unless enough input remains for `count` elements of at least `element_bytes` each.
     pub(crate) fn has(&self, field: &'static str, count: usize, element_bytes: usize) -> Result<(), WalTagError> {
         if count.saturating_mul(element_bytes) > self.rest.len() { Err(WalTagError::Short { field }) } else { Ok(()) }
     }
@@ -110,7 +110,7 @@ impl<'a> Cursor<'a> {
 }
 
 pub(crate) fn put_count(out: &mut BytesMut, count: usize) {
-    put_uvarint(out, u64::try_from(count).expect("counts are bounded by limits.rs"));
+    put_uvarint(out, u64::try_from(count).expect("a count fits in u64"));
 }
 
 pub(crate) fn put_uvarint(out: &mut BytesMut, value: u64) {

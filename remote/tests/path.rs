@@ -1,9 +1,10 @@
-//! The whole remote path against a model that is one vector of batches per partition.
+//! Tests the remote WAL data path end to end against a model that keeps each partition's batches in a vector.
 //!
-//! Random load and random PUT slots go through packer, frozen objects, references and opening. Whatever the order,
-//! each follower gets every range of its partitions once, in order, with its bytes. A failing seed is printed.
+//! A random workload with random PUT slot availability passes through the packer, object encoding, references and slice
+//! extraction. Each follower must receive every range of its partitions exactly once, in order and unchanged. A failure
+//! prints its seed.
 
-#![expect(clippy::unwrap_used, reason = "a test: every conversion is of a small number")]
+#![expect(clippy::unwrap_used, reason = "the test converts only small numbers")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,7 +61,7 @@ fn run(seed: u64) {
         let partition = random.index(PARTITIONS);
         let range = next_range(&partitions[partition], &mut random);
         let (next, bytes) = (range.next.get(), range.bytes.clone());
-        // A range that finds no room goes to the followers as bytes; here it is offered again later.
+        // A broker would send a rejected range directly to its followers. The test retries its offsets later.
         if matches!(packer.offer(range, now), Offered::Taken) {
             partitions[partition].end = next;
             partitions[partition].written.extend_from_slice(&bytes);
@@ -111,7 +112,7 @@ fn next_range(partition: &Partition, random: &mut Random) -> ReadyRange {
     }
 }
 
-/// Header fields that place a batch, and random bytes for the rest.
+/// Builds a batch with valid offset, length and epoch fields, followed by random bytes.
 fn batch(base: i64, records: i64, random: &mut Random) -> Vec<u8> {
     let mut bytes = vec![0; 61 + random.index(300)];
     random.fill(&mut bytes[61..]);
@@ -143,26 +144,26 @@ fn check_follower(broker: i32, objects: &[FrozenObject], partitions: &[Partition
     for object in objects {
         let Some(get_end) = object.get_end(BrokerId::new(broker)) else { continue };
         let named = ReferencedObject { object: object.reference(), get_end, excluded: Vec::new() };
-        // As it travels in a fetch reply.
+        // Round-trip the reference through a fetch response.
         let (named_rows, news) = (Rows::default(), Vec::new());
         let reply = WalResponse { mode: ReplyMode::References, objects: vec![named], named: named_rows, news };
         let named = WalResponse::decode(&reply.encode()).expect("valid").objects.remove(0);
         let stored = Bytes::from(object.put().parts.concat());
         let fetched = stored.slice(..usize::try_from(named.get_end).unwrap());
         for slice in open_object(&named, &fetched).expect("valid") {
-            // What others follow lies between and may be seen in part.
+            // The downloaded range may include slices of partitions that this broker does not follow.
             let wanted = partitions.iter().find(|partition| partition.key == slice.header.key).unwrap();
             if !wanted.followers.contains(&broker) {
                 continue;
             }
             let (end, bytes) = got.entry(slice.header.key).or_insert((Offset::ZERO, Vec::new()));
-            assert_eq!(slice.header.base, *end, "{} has neither gap nor overlap", slice.header.key);
+            assert_eq!(slice.header.base, *end, "{} must have no gap or overlap", slice.header.key);
             *end = slice.header.next;
             bytes.extend_from_slice(&slice.bytes);
         }
     }
     for partition in partitions.iter().filter(|partition| partition.followers.contains(&broker)) {
         let bytes = got.get(&partition.key).map(|(_, bytes)| bytes.as_slice()).unwrap_or_default();
-        assert!(bytes == partition.written, "{} has its own bytes", partition.key);
+        assert!(bytes == partition.written, "{} must match the bytes that were written", partition.key);
     }
 }

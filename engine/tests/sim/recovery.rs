@@ -66,7 +66,7 @@ fn a_foreign_object_in_the_stream_brings_a_new_registration_and_references_go_on
         cluster.damaged.extend(numbers.clone().map(|next| object_key(&stream, next)));
         let intruders = foreign(&cluster, &stream, numbers.clone());
         let told = trace::told_while(|| cluster.world.run_for(Duration::from_secs(3)));
-        assert!(told.iter().any(|(_, line)| line.contains("is taken by another writer")), "seed {seed}: {told:?}");
+        assert!(told.iter().any(|(_, line)| line.contains("fenced: key")), "seed {seed}: {told:?}");
         let renewed = cluster.last_object(checks::leader_of(&cluster, &place)).map(|(stream, _)| stream);
         assert!(renewed.is_some_and(|renewed| renewed != stream), "seed {seed}");
         checks::wait_full_isr(&cluster, std::slice::from_ref(&place));

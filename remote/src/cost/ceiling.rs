@@ -1,75 +1,77 @@
-//! How often objects may be put, by a rate and by a monthly budget. Pure: time is handed in.
+//! Limits the rate of WAL PUT requests, by a fixed maximum and by a monthly budget.
 //!
-//! Path: each put → [`Ceiling::put`]; what everything else costs → [`Ceiling::spent`]; [`Ceiling::next_at`] → the packer, which
-//! holds the next object until then, so that it grows instead.
-//! The ceiling is kept by the distance from put to put and not by a measured rate, so there is nothing that could swing: under load
-//! puts come evenly, and an object that comes long after the last one does not wait.
-//! Invariant: where every put waits for `next_at`, no span of time has more of them than the ceiling allows for it, and one.
+//! The combiner reports each PUT to [`PutRateLimiter::record_put`] and all other costs to
+//! [`PutRateLimiter::record_other_costs`]. The packer delays the next object until [`PutRateLimiter::next_at`], so
+//! objects become larger instead of more frequent. The caller supplies the time.
+//!
+//! The limiter enforces a minimum interval between PUTs instead of reacting to a measured rate, so it cannot oscillate.
+//! PUTs are evenly spaced under load, and a PUT after an idle period is not delayed. If every PUT waits for `next_at`,
+//! no period contains more than one PUT above the limit.
 
 use std::time::Duration;
 
 use super::MONTH_SECONDS;
 
-/// Costs that do not depend on how often objects are put are measured over so long.
+/// The period over which costs other than PUT requests are averaged.
 const MEASURED_OVER: Duration = Duration::from_secs(5);
 
-/// Puts that came too early (sent again, or objects that could not wait) are made up for if so long is enough for it, and else
-/// forgotten: the time after an overload is not spent on it.
+/// The longest delay that may accumulate from PUTs that were sent early (retries, or objects that could not wait). Any
+/// excess is dropped, so that an overload does not slow down the period after it.
 const DEBT_MAX: Duration = Duration::from_secs(1);
 
-/// Stands for "never" where a budget leaves nothing for puts.
+/// The interval between PUTs when the budget leaves nothing for them.
 const DISTANCE_MAX: Duration = Duration::from_secs(3600);
 
-/// What a broker may spend.
+/// The PUT rate limit and the budget of one broker.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub struct CeilingSettings {
-    /// Puts per second; `None`: any number.
+    /// The maximum number of PUT requests per second, or `None` for no limit.
     pub puts_second_max: Option<u32>,
-    /// US dollars per month for everything that is billed; `None`: any sum.
+    /// The monthly budget for all costs in US dollars, or `None` for no limit.
     pub dollars_month_max: Option<f64>,
 }
 
-/// Whether a ceiling can be kept.
+/// Indicates whether the rate limit can still be met after a PUT.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reach {
-    /// It is kept.
+    /// The limit is met, possibly by delaying later PUTs.
     Within,
-    /// More was put than waiting makes up for.
+    /// More PUTs were sent than later delays can compensate for.
     Beyond,
 }
 
-/// The ceiling of one broker.
+/// The PUT rate limiter of one broker.
 #[derive(Clone, Debug)]
 pub struct Ceiling {
     settings: CeilingSettings,
-    /// From one put to the next at least.
+    /// The minimum interval between two PUTs.
     distance: Duration,
     next_at: Duration,
-    /// When the other costs were looked at last, and what they were.
+    /// The time of the last sample of other costs, and their total at that time.
     measured: (Duration, f64),
 }
 
 impl Ceiling {
-    /// Nothing was put yet.
+    /// Creates a limiter that allows the first PUT immediately.
     #[must_use]
     pub fn new(settings: CeilingSettings) -> Self {
         let distance = settings.puts_second_max.map_or(Duration::ZERO, |rate| distance(f64::from(rate)));
         Self { settings, distance, next_at: Duration::ZERO, measured: (Duration::ZERO, 0.0) }
     }
 
-    /// Before this no object should be put.
+    /// Returns the earliest time at which the next object should be uploaded.
     #[must_use]
     pub fn next_at(&self) -> Duration {
         self.next_at
     }
 
-    /// Age of its oldest byte at which an object is put while bytes come all the time, if its usual age is `interval`.
+    /// Returns the effective batching window under continuous load, given the configured upload `interval`.
     #[must_use]
     pub fn window(&self, interval: Duration) -> Duration {
         self.distance.max(interval)
     }
 
-    /// A put is sent, for the first time or again. Says whether the ceiling is kept, now or by waiting after it.
+    /// Records a PUT attempt, including retries, and returns whether the limit can still be met.
     pub fn put(&mut self, now: Duration) -> Reach {
         let latest = now + self.distance.max(DEBT_MAX);
         let next_at = self.next_at.max(now) + self.distance;
@@ -77,7 +79,10 @@ impl Ceiling {
         if next_at > latest { Reach::Beyond } else { Reach::Within }
     }
 
-    /// All that is billed except for puts has cost so many dollars so far; a put costs `put_price`.
+    /// Adjusts the rate to the part of the budget that remains for PUTs.
+    ///
+    /// `others` is the cumulative cost of everything except PUTs and `put_price` is the price of one PUT, both in
+    /// dollars.
     pub fn spent(&mut self, others: f64, put_price: f64, now: Duration) {
         let Some(dollars_month_max) = self.settings.dollars_month_max else { return };
         let (since, before) = self.measured;
@@ -92,7 +97,7 @@ impl Ceiling {
     }
 }
 
-/// Between puts of this rate per second, which may be infinite.
+/// Returns the interval between PUTs at `rate` requests per second. The rate may be infinite.
 fn distance(rate: f64) -> Duration {
     Duration::try_from_secs_f64(1.0 / rate).map_or(DISTANCE_MAX, |distance| distance.min(DISTANCE_MAX))
 }
@@ -107,7 +112,7 @@ mod tests {
         Ceiling::new(CeilingSettings { puts_second_max: Some(puts_second_max), dollars_month_max: None })
     }
 
-    /// Puts whenever it is allowed, at most each `every`.
+    /// Sends PUTs as often as the limiter allows, but at least `every` apart, and returns their number.
     fn put_for(ceiling: &mut Ceiling, from: Duration, length: Duration, every: Duration) -> u32 {
         let (mut at, mut puts) = (from, 0);
         while at < from + length {
@@ -119,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn puts_come_evenly_at_the_ceiling_and_freely_below_it() {
+    fn spaces_puts_evenly_at_limit_and_does_not_delay_below_it() {
         let mut ceiling = rate(20);
         assert_eq!(put_for(&mut ceiling, Duration::ZERO, 10_000 * MS, MS), 200);
         assert_eq!(ceiling.next_at(), 10_000 * MS);
@@ -130,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_ceiling_nothing_waits() {
+    fn never_delays_without_a_limit() {
         let mut ceiling = Ceiling::new(CeilingSettings::default());
         assert_eq!(ceiling.put(7 * MS), Reach::Within);
         ceiling.spent(1e6, 1.0, 100_000 * MS);
@@ -139,17 +144,17 @@ mod tests {
     }
 
     #[test]
-    fn puts_that_could_not_wait_are_made_up_for_but_not_for_long() {
+    fn compensates_for_early_puts_up_to_max_debt() {
         let mut ceiling = rate(20);
         assert!((0..3).all(|_| ceiling.put(Duration::ZERO) == Reach::Within));
         assert_eq!(ceiling.next_at(), 150 * MS);
         let beyond = (0..1000).filter(|_| ceiling.put(Duration::ZERO) == Reach::Beyond).count();
-        assert_eq!((beyond, ceiling.next_at()), (983, DEBT_MAX), "a second holds twenty of them");
+        assert_eq!((beyond, ceiling.next_at()), (983, DEBT_MAX), "one second of debt covers twenty PUTs");
     }
 
     #[test]
-    fn a_budget_pays_for_puts_with_what_everything_else_leaves() {
-        // A dollar a second, a cent a put: a hundred of them.
+    fn budget_left_after_other_costs_sets_put_rate() {
+        // One dollar per second at one cent per PUT allows 100 PUTs per second.
         let budget = CeilingSettings { puts_second_max: None, dollars_month_max: Some(MONTH_SECONDS) };
         let mut ceiling = Ceiling::new(budget);
         let mut after = |others: f64, seconds: u64| {
@@ -157,12 +162,12 @@ mod tests {
             ceiling.window(MS)
         };
         assert_eq!(after(0.0, 10), 10 * MS);
-        assert_eq!(after(5.0, 20), 20 * MS, "half of it goes elsewhere");
-        assert_eq!(after(500.0, 21), 20 * MS, "it is not measured yet");
-        assert_eq!(after(500.0, 30), DISTANCE_MAX, "nothing is left");
+        assert_eq!(after(5.0, 20), 20 * MS, "other costs use half of the budget");
+        assert_eq!(after(500.0, 21), 20 * MS, "the next sample is not due yet");
+        assert_eq!(after(500.0, 30), DISTANCE_MAX, "the budget is exhausted");
         assert_eq!(after(500.0, 40), 10 * MS);
         let mut both = Ceiling::new(CeilingSettings { puts_second_max: Some(25), ..budget });
         both.spent(0.0, 0.01, Duration::from_secs(10));
-        assert_eq!(both.window(MS), 40 * MS, "the lower of both holds");
+        assert_eq!(both.window(MS), 40 * MS, "the lower of the two limits applies");
     }
 }

@@ -1,44 +1,43 @@
-//! What one broker costs in a month: replication between zones against replication through a bucket. Pure.
+//! Estimates the monthly cost of one broker with cross-zone replication and with replication through the remote WAL.
 //!
-//! Path: a load and prices → a bill of lines, each with its cause. No measurement: what a running broker costs is counted.
-//! Source: KIP-1176. [`KIP_LOAD`] at [`KIP_PRICES`] gives the table of the KIP to the dollar; that table has neither GETs nor
-//! the price of bytes to and from the bucket, which was nothing then for objects below 512 KB.
-//!
+//! This is a model of a hypothetical workload; a running broker counts its actual usage instead. [`KIP_LOAD`] at
+//! [`KIP_PRICES`] reproduces the cost table of KIP-1176 to the dollar. That table omits GET requests and transfer
+//! charges, which were zero for objects below 512 KB at the time.
 use std::borrow::Cow;
 
 use super::{MONTH_SECONDS, Prices};
 
 const HOURS: f64 = MONTH_SECONDS / 3600.0;
 
-/// What a broker takes in as leader, and how it is kept.
+/// The produce workload of one broker as a leader, and its retention times.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Load {
-    /// GiB of records per hour, as producers send them.
+    /// GiB of records produced per hour.
     pub records_gib_hour: f64,
-    /// Replicas in other zones.
+    /// The number of followers in other zones.
     pub followers: u32,
-    /// Combined objects per second.
+    /// WAL objects uploaded per second.
     pub puts_second: f64,
-    /// How many times smaller records are in objects than as producers send them; 1: as they are.
+    /// The compression ratio of records in WAL objects. 1 means no compression.
     pub shrinks_by: f64,
-    /// Hours of records on the local disk with replication between zones.
+    /// Local disk retention with cross-zone replication, in hours.
     pub disk_hours_classic: f64,
-    /// The same with replication through the bucket.
+    /// Local disk retention with the remote WAL, in hours.
     pub disk_hours: f64,
-    /// Hours of objects in the bucket.
+    /// The retention of WAL objects, in hours.
     pub bucket_hours: f64,
 }
 
-/// What a machine costs, in US dollars.
+/// Instance and disk prices, in US dollars.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct MachinePrices {
-    /// Per hour.
+    /// The instance price per hour.
     pub instance_hour: f64,
-    /// Of its disk, per GiB and month.
+    /// The disk price per GiB-month.
     pub disk_gib_month: f64,
 }
 
-/// The load of the KIP's table: 30 MB/s, an object every 10 ms, one copy to another zone.
+/// The workload of the KIP-1176 table: 30 MB/s, one object every 10 ms, and one follower in another zone.
 pub const KIP_LOAD: Load = Load {
     records_gib_hour: 112.0,
     followers: 1,
@@ -49,10 +48,10 @@ pub const KIP_LOAD: Load = Load {
     bucket_hours: 1.0,
 };
 
-/// An i3en.2xlarge on demand and gp3 volumes, us-east-1.
+/// On-demand prices of an i3en.2xlarge instance with gp3 volumes in us-east-1.
 pub const KIP_MACHINE: MachinePrices = MachinePrices { instance_hour: 0.904, disk_gib_month: 0.08 };
 
-/// S3 Express One Zone as the KIP's table counts it: PUTs and kept bytes.
+/// S3 Express One Zone prices as used in the KIP-1176 table, which counts only PUT requests and storage.
 pub const KIP_PRICES: Prices = Prices {
     source: Cow::Borrowed("S3 Express One Zone us-east-1, PUTs and storage only, KIP-1176, 2023-11"),
     puts_1000: 0.0025,
@@ -63,33 +62,33 @@ pub const KIP_PRICES: Prices = Prices {
     cross_zone_gib: 0.02,
 };
 
-/// One line of a bill, in dollars per month.
+/// One line item of an estimate, in dollars per month.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Line {
-    /// What is paid for.
+    /// The name of the line item.
     pub name: &'static str,
-    /// With replication between zones.
+    /// The cost with cross-zone replication.
     pub classic: f64,
-    /// With replication through the bucket.
+    /// The cost with the remote WAL.
     pub object: f64,
 }
 
-/// A month of one broker.
+/// The estimated monthly cost of one broker.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Bill {
-    /// By cause.
+    /// One line item per cost category.
     pub lines: Vec<Line>,
 }
 
 impl Bill {
-    /// All lines.
+    /// Returns the sum of all line items.
     #[must_use]
     pub fn total(&self) -> Line {
         let sum = |of: fn(&Line) -> f64| self.lines.iter().map(of).sum();
         Line { name: "total", classic: sum(|line| line.classic), object: sum(|line| line.object) }
     }
 
-    /// What replication through the bucket saves, in percent of the other.
+    /// Returns the saving from the remote WAL as a percentage of the cost with cross-zone replication.
     #[must_use]
     pub fn saving_percent(&self) -> f64 {
         let total = self.total();
@@ -97,7 +96,7 @@ impl Bill {
     }
 }
 
-/// The bill of a load.
+/// Estimates the monthly cost of `load` at the given prices.
 #[must_use]
 pub fn bill(load: &Load, machine: &MachinePrices, prices: &Prices) -> Bill {
     let followers = f64::from(load.followers);
@@ -135,9 +134,9 @@ mod tests {
     }
 
     #[test]
-    fn the_table_of_the_kip_comes_out_to_the_dollar() {
+    fn reproduces_kip_1176_cost_table() {
         let bill = bill(&KIP_LOAD, &KIP_MACHINE, &KIP_PRICES);
-        let of = |name: &str| bill.lines.iter().find(|line| line.name == name).copied().expect("a line");
+        let of = |name: &str| bill.lines.iter().find(|line| line.name == name).copied().expect("the line item exists");
         let storage = |of: fn(&Line) -> f64| -> f64 {
             bill.lines.iter().filter(|line| ["instance", "disk", "objects kept"].contains(&line.name)).map(of).sum()
         };
@@ -150,9 +149,9 @@ mod tests {
     }
 
     #[test]
-    fn prices_of_today_count_reads_and_bytes_as_well() {
+    fn current_prices_include_gets_and_transfer_charges() {
         let bill = bill(&KIP_LOAD, &KIP_MACHINE, &S3_EXPRESS_ONE_ZONE);
-        let of = |name: &str| bill.lines.iter().find(|line| line.name == name).expect("a line").object;
+        let of = |name: &str| bill.lines.iter().find(|line| line.name == name).expect("the line item exists").object;
         assert_eq!(cents(of("PUT requests")), "292.90");
         assert_eq!(cents(of("GET requests")), "7.78");
         assert_eq!(cents(of("bytes written to the bucket")), "258.05");
@@ -162,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_follower_doubles_what_replication_costs_and_compression_shrinks_bytes_alone() {
+    fn followers_scale_replication_costs_and_compression_scales_byte_costs() {
         let one = bill(&KIP_LOAD, &KIP_MACHINE, &S3_EXPRESS_ONE_ZONE);
         let load = Load { followers: 2, shrinks_by: 4.0, ..KIP_LOAD };
         let two = bill(&load, &KIP_MACHINE, &S3_EXPRESS_ONE_ZONE);

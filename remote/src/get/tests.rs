@@ -18,7 +18,7 @@ fn sample() -> FrozenObject {
 }
 
 fn referenced(object: &FrozenObject, broker: i32) -> ReferencedObject {
-    let get_end = object.get_end(BrokerId::new(broker)).expect("it follows something");
+    let get_end = object.get_end(BrokerId::new(broker)).expect("the broker follows a partition in the object");
     ReferencedObject { object: object.reference(), get_end, excluded: Vec::new() }
 }
 
@@ -27,7 +27,7 @@ fn fetched(object: &FrozenObject, referenced: &ReferencedObject) -> Bytes {
 }
 
 #[test]
-fn a_follower_reads_to_its_last_slice_and_gets_the_slices_below() {
+fn follower_reads_object_up_to_its_last_slice() {
     let object = sample();
     let to_two = referenced(&object, 2);
     let slices = open_object(&to_two, &fetched(&object, &to_two)).expect("valid");
@@ -40,7 +40,7 @@ fn a_follower_reads_to_its_last_slice_and_gets_the_slices_below() {
 }
 
 #[test]
-fn slices_share_the_memory_of_the_get() {
+fn slices_share_the_download_buffer() {
     let object = sample();
     let referenced = referenced(&object, 3);
     let bytes = fetched(&object, &referenced);
@@ -51,7 +51,7 @@ fn slices_share_the_memory_of_the_get() {
 }
 
 #[test]
-fn excluded_and_unwanted_slices_are_left_out() {
+fn skips_excluded_and_unneeded_slices() {
     let object = sample();
     let mut referenced = referenced(&object, 3);
     let bytes = fetched(&object, &referenced);
@@ -59,14 +59,14 @@ fn excluded_and_unwanted_slices_are_left_out() {
     let wanted = BTreeMap::from([(key(1, 0), from(12, 4)), (key(2, 1), from(6, 4)), (key(3, 0), from(0, 3))]);
     let wanted = |key: &PartitionKey| wanted.get(key).copied();
     let slices = find_wanted(&referenced, &bytes, wanted).and_then(FoundSlices::open).expect("valid");
-    assert_eq!(slices.len(), 1, "one is behind its end, one of an epoch that is not taken");
+    assert_eq!(slices.len(), 1, "one slice is below the log end offset and one has a newer epoch");
     assert_eq!(slices[0].header.key, key(1, 0));
     referenced.excluded = vec![0, 2];
     assert_eq!(open_object(&referenced, &bytes).expect("valid")[0].header.key, key(2, 1));
 }
 
 #[test]
-fn every_damaged_byte_is_noticed() {
+fn detects_every_corrupt_byte() {
     let object = sample();
     let referenced = referenced(&object, 3);
     let bytes = fetched(&object, &referenced);
@@ -78,7 +78,7 @@ fn every_damaged_byte_is_noticed() {
 }
 
 #[test]
-fn fewer_and_more_bytes_than_asked_are_refused() {
+fn rejects_response_with_wrong_length() {
     let object = sample();
     let referenced = referenced(&object, 2);
     for length in [0, 10, 31, 32, 33, usize::try_from(referenced.get_end).unwrap() - 1] {
@@ -90,9 +90,9 @@ fn fewer_and_more_bytes_than_asked_are_refused() {
     assert!(matches!(open_object(&referenced, &whole), Err(GetError::Length { .. })));
 }
 
-/// Case remote-wal-4: all checksums of what came are right.
+/// The substituted object has valid checksums, so only the comparison with the reference can detect it.
 #[test]
-fn another_valid_object_under_the_name_is_refused() {
+fn rejects_different_valid_object_under_same_key() {
     let (object, other) = (sample(), object(4, sample_ranges()));
     let asked = referenced(&object, 3);
     let mut bytes = joined(&other).to_vec();
@@ -105,7 +105,7 @@ fn sample_ranges() -> Vec<crate::pack::ReadyRange> {
 }
 
 #[test]
-fn batches_of_another_epoch_in_a_slice_are_refused() {
+fn rejects_batches_from_another_leader_epoch() {
     let object = sample();
     let referenced = referenced(&object, 2);
     let bytes = fetched(&object, &referenced);

@@ -26,7 +26,7 @@ fn head() -> Head {
     }
 }
 
-/// Writes the checksums again, so that a damage reaches the checks behind them.
+/// Recomputes the checksums, so that a corrupted field reaches the validation that follows them.
 fn reseal(bytes: &mut [u8]) {
     let length = usize::try_from(u32::from_le_bytes(bytes[12..16].try_into().unwrap())).unwrap();
     if let Some(manifest) = bytes.get(32..32 + length) {
@@ -37,7 +37,7 @@ fn reseal(bytes: &mut [u8]) {
     bytes[28..32].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The same with its second slice compressed.
+/// Returns the sample head with its second slice marked as compressed.
 fn compressed_head() -> Head {
     let mut head = head();
     head.slices[1].codec = Compression::Zstd;
@@ -46,7 +46,7 @@ fn compressed_head() -> Head {
 }
 
 #[test]
-fn heads_equal_their_golden_bytes() {
+fn heads_match_golden_bytes() {
     for (head, name) in [(head(), "object-head-1.bin"), (compressed_head(), "object-head-1-zstd.bin")] {
         let bytes = encode_head(&head);
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(name);
@@ -58,7 +58,7 @@ fn heads_equal_their_golden_bytes() {
 }
 
 #[test]
-fn a_head_is_read_back_as_written_at_any_address() {
+fn head_round_trips_at_any_alignment() {
     let bytes = encode_head(&head());
     for shift in 0..8 {
         let mut shifted = vec![0; shift];
@@ -70,14 +70,14 @@ fn a_head_is_read_back_as_written_at_any_address() {
 }
 
 #[test]
-fn record_bytes_behind_the_head_do_not_disturb_it() {
+fn ignores_record_bytes_after_head() {
     let mut bytes = encode_head(&head()).to_vec();
     bytes.extend_from_slice(&[0x5a; 200]);
     assert_eq!(read_head(&bytes).expect("valid").to_head(), head());
 }
 
 #[test]
-fn every_damaged_byte_is_noticed() {
+fn detects_every_flipped_bit() {
     let bytes = encode_head(&head());
     for position in 0..bytes.len() {
         for bit in 0..8 {
@@ -89,7 +89,7 @@ fn every_damaged_byte_is_noticed() {
 }
 
 #[test]
-fn every_cut_is_noticed() {
+fn detects_every_truncation() {
     let bytes = encode_head(&head());
     for end in 0..bytes.len() {
         assert!(matches!(read_head(&bytes[..end]), Err(ObjectError::Short { .. })), "{end}");
@@ -97,7 +97,7 @@ fn every_cut_is_noticed() {
 }
 
 #[test]
-fn damage_with_matching_checksums_never_panics_and_never_breaks_a_rule() {
+fn corruption_with_valid_checksums_never_panics_or_breaks_invariants() {
     let bytes = encode_head(&head());
     for position in 0..bytes.len() {
         for value in [0, 1, 0x7f, 0x80, 0xff] {
@@ -117,32 +117,32 @@ fn damage_with_matching_checksums_never_panics_and_never_breaks_a_rule() {
 }
 
 #[test]
-fn slices_that_break_a_rule_are_refused() {
+fn rejects_invalid_slice_entries() {
     let with = |slice: usize, field: usize, value: &[u8]| {
         let mut bytes = encode_head(&head()).to_vec();
         let at = 32 + 81 * slice + field;
         bytes[at..at + value.len()].copy_from_slice(value);
         reseal(&mut bytes);
-        read_head(&bytes).map(|view| view.to_head()).expect_err("refused").to_string()
+        read_head(&bytes).map(|view| view.to_head()).expect_err("the slice entry must be rejected").to_string()
     };
-    // Fields of an entry: topic id 16, partition 4, epoch 4, base 8, next 8, start 8, end 8, crc 4, timestamp 8,
-    // codec 1, raw length 4, log start 8.
+    // Field sizes of a slice entry: topic ID 16, partition 4, epoch 4, base 8, next 8, start 8, end 8, CRC 4, timestamp
+    // 8, codec 1, raw length 4, log start 8.
     assert!(with(0, 16, &(-1i32).to_le_bytes()).contains("partition is negative"));
     assert!(with(0, 20, &(-1i32).to_le_bytes()).contains("leader epoch is negative"));
     assert!(with(1, 24, &(-1i64).to_le_bytes()).contains("base offset is negative"));
     assert!(with(0, 32, &100i64.to_le_bytes()).contains("has no offsets"));
-    assert!(with(1, 40, &0u64.to_le_bytes()).contains("does not begin where"));
+    assert!(with(1, 40, &0u64.to_le_bytes()).contains("does not start where"));
     assert!(with(1, 48, &u64::MAX.to_le_bytes()).contains("beyond the object"));
-    assert!(with(0, 68, &[1]).contains("codec is not known"), "gzip is for batches alone");
-    assert!(with(0, 68, &[4]).contains("raw length"), "what is compressed is shorter");
+    assert!(with(0, 68, &[1]).contains("unsupported codec"), "gzip is not a slice codec");
+    assert!(with(0, 68, &[4]).contains("raw length"), "a compressed slice must be shorter than its raw length");
     assert!(with(0, 69, &7u32.to_le_bytes()).contains("raw length"));
     let bomb = [&[4], &u32::MAX.to_le_bytes()[..]].concat();
-    assert!(with(0, 68, &bomb).contains("more than an object holds"));
+    assert!(with(0, 68, &bomb).contains("exceed the object size limit"));
     assert!(with(0, 73, &(-5i64).to_le_bytes()).contains("log start"));
 }
 
 #[test]
-fn another_version_is_told_apart_from_damage() {
+fn distinguishes_unsupported_version_from_corruption() {
     let mut bytes = encode_head(&head()).to_vec();
     bytes[8] = 2;
     reseal(&mut bytes);
@@ -152,7 +152,7 @@ fn another_version_is_told_apart_from_damage() {
 }
 
 #[test]
-fn the_largest_manifest_is_written_and_read() {
+fn large_manifest_round_trips() {
     let ranges = (0..2000).map(|partition| range(key(1, partition), 0..1, 0)).collect();
     let object = object(1, ranges);
     let view = read_head(object.head()).expect("valid");

@@ -1,6 +1,6 @@
-//! Turns ranges into slices: joins neighbours, orders by follower set. Pure.
+//! Merges adjacent ranges into slices and orders the slices by follower set.
 //!
-//! Invariant: slices of one partition keep the order in which their ranges came.
+//! The slices of one partition stay in the order in which their ranges were enqueued.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use smallvec::smallvec;
 
 use super::{BrokerSet, PlannedSlice, ReadyRange};
 
-/// Slices of one object, in the order of their bytes.
+/// Returns the slices of one object in the order in which they will be written.
 pub(super) fn slices(ranges: Vec<ReadyRange>) -> Vec<PlannedSlice> {
     let mut partitions: BTreeMap<PartitionKey, Vec<PlannedSlice>> = BTreeMap::new();
     for range in ranges {
@@ -21,7 +21,7 @@ pub(super) fn slices(ranges: Vec<ReadyRange>) -> Vec<PlannedSlice> {
             _ => slices.push(slice(range)),
         }
     }
-    // The newest follower set of a partition places all its slices; partitions nobody follows come last.
+    // All slices of a partition sort by its most recent follower set. Partitions without followers come last.
     let mut order: Vec<_> = partitions
         .into_iter()
         .map(|(key, slices)| {

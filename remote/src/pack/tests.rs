@@ -13,7 +13,7 @@ fn packer() -> Packer {
     })
 }
 
-/// A range of exactly `length` bytes.
+/// Builds a range of exactly `length` bytes.
 fn sized(partition: i32, offset: i64, length: usize) -> ReadyRange {
     range(key(1, partition), offset..offset + 1, length - 61)
 }
@@ -23,14 +23,14 @@ fn offer(packer: &mut Packer, range: ReadyRange, now: Duration) {
 }
 
 #[test]
-fn nothing_is_due_while_nothing_waits() {
+fn empty_queue_is_never_due() {
     let mut packer = packer();
     assert_eq!(packer.due(100 * MS), None);
     assert!(packer.freeze(100 * MS, 4).is_none());
 }
 
 #[test]
-fn an_object_is_due_when_its_first_byte_is_old_enough() {
+fn object_is_due_one_interval_after_first_byte() {
     let mut packer = packer();
     offer(&mut packer, sized(0, 0, 100), 50 * MS);
     offer(&mut packer, sized(0, 1, 100), 58 * MS);
@@ -43,7 +43,7 @@ fn an_object_is_due_when_its_first_byte_is_old_enough() {
 }
 
 #[test]
-fn windows_follow_each_other_until_one_stays_empty() {
+fn windows_are_consecutive_until_one_is_empty() {
     let mut packer = packer();
     for (offset, (comes, leaves)) in (0..).zip([(50, 60), (67, 70), (71, 80), (90, 100), (113, 123)]) {
         offer(&mut packer, sized(0, offset, 100), comes * MS);
@@ -53,7 +53,7 @@ fn windows_follow_each_other_until_one_stays_empty() {
 }
 
 #[test]
-fn an_object_is_due_at_its_size_before_its_age() {
+fn object_is_due_early_at_upload_threshold() {
     let mut packer = packer();
     offer(&mut packer, sized(0, 0, 999), Duration::ZERO);
     assert_eq!(packer.due(Duration::ZERO), Some(10 * MS));
@@ -63,7 +63,7 @@ fn an_object_is_due_at_its_size_before_its_age() {
 }
 
 #[test]
-fn an_object_grows_while_no_slot_is_free_and_the_rest_waits_for_the_next() {
+fn object_grows_to_size_limit_while_no_put_slot_is_free() {
     let mut packer = packer();
     for offset in 0..8 {
         offer(&mut packer, sized(0, offset, 500), Duration::ZERO);
@@ -75,7 +75,7 @@ fn an_object_grows_while_no_slot_is_free_and_the_rest_waits_for_the_next() {
 }
 
 #[test]
-fn a_range_longer_than_an_object_goes_alone_and_whole() {
+fn oversized_range_becomes_its_own_object() {
     let mut packer = packer();
     offer(&mut packer, sized(0, 0, 100), Duration::ZERO);
     offer(&mut packer, sized(1, 0, 5000), Duration::ZERO);
@@ -85,7 +85,7 @@ fn a_range_longer_than_an_object_goes_alone_and_whole() {
 }
 
 #[test]
-fn a_full_queue_gives_the_range_back() {
+fn full_queue_rejects_range() {
     let mut packer = packer();
     for offset in 0..10 {
         offer(&mut packer, sized(i32::try_from(offset).unwrap(), offset, 1000), Duration::ZERO);
@@ -96,7 +96,7 @@ fn a_full_queue_gives_the_range_back() {
 }
 
 #[test]
-fn a_partition_gets_no_more_of_the_queue_than_is_left_for_the_others() {
+fn partition_cannot_use_more_of_queue_than_remains_free() {
     let mut packer = packer();
     let taken =
         (0..10).take_while(|offset| matches!(packer.offer(sized(0, *offset, 1000), Duration::ZERO), Offered::Taken));
@@ -107,7 +107,7 @@ fn a_partition_gets_no_more_of_the_queue_than_is_left_for_the_others() {
 }
 
 #[test]
-fn neighbours_become_one_slice_with_the_checksum_of_the_whole() {
+fn merges_adjacent_ranges_and_combines_checksums() {
     let ranges = vec![range(key(1, 0), 5..7, 30), range(key(2, 0), 0..1, 10), range(key(1, 0), 7..8, 40)];
     let whole = [ranges[0].bytes.clone(), ranges[2].bytes.clone()].concat();
     let plan = plan(ranges);
@@ -120,7 +120,7 @@ fn neighbours_become_one_slice_with_the_checksum_of_the_whole() {
 }
 
 #[test]
-fn a_slice_never_spans_a_gap_or_a_generation_or_an_epoch() {
+fn slice_never_spans_offset_gap_generation_or_epoch() {
     let first = || range(key(1, 0), 0..2, 0);
     let slices = |second: ReadyRange| plan(vec![first(), second]).slices.len();
     assert_eq!(slices(range(key(1, 0), 2..3, 0)), 1);
@@ -137,14 +137,14 @@ fn a_slice_never_spans_a_gap_or_a_generation_or_an_epoch() {
 
 #[test]
 #[should_panic(expected = "another leader epoch")]
-fn a_range_over_an_epoch_end_stops_the_process() {
+fn range_with_wrong_leader_epoch_panics() {
     let mut range = range(key(1, 0), 0..1, 0);
     range.leader_epoch = LeaderEpoch::new(3);
     let _ = packer().offer(range, Duration::ZERO);
 }
 
 #[test]
-fn what_one_follower_wants_comes_together_and_unfollowed_partitions_last() {
+fn groups_slices_by_follower_set_with_unreplicated_partitions_last() {
     let one = |topic, partition, brokers: &[i32]| followed_by(range(key(topic, partition), 0..1, 0), brokers);
     let plan = plan(vec![
         one(1, 0, &[]),
@@ -161,7 +161,7 @@ fn what_one_follower_wants_comes_together_and_unfollowed_partitions_last() {
 }
 
 #[test]
-fn slices_of_one_partition_stay_in_order_when_its_followers_change() {
+fn preserves_partition_order_when_followers_change() {
     let early = followed_by(range(key(1, 0), 0..1, 0), &[3]);
     let late = followed_by(range(key(1, 0), 5..6, 0), &[2]);
     let plan = plan(vec![early, late]);
@@ -170,9 +170,9 @@ fn slices_of_one_partition_stay_in_order_when_its_followers_change() {
 }
 
 #[test]
-fn oldest_ranges_leave_first_so_every_age_is_bounded() {
+fn dequeues_oldest_ranges_first() {
     let mut packer = packer();
-    // One partition floods, another has one small range behind it.
+    // One partition floods the queue, and a small range of another partition follows.
     for offset in 0..4 {
         offer(&mut packer, sized(0, offset, 1000), Duration::ZERO);
     }
@@ -185,7 +185,7 @@ fn oldest_ranges_leave_first_so_every_age_is_bounded() {
 }
 
 #[test]
-fn expired_ranges_are_taken_out() {
+fn removes_expired_ranges() {
     let mut packer = packer();
     offer(&mut packer, sized(0, 0, 100), 10 * MS);
     offer(&mut packer, sized(1, 0, 100), 20 * MS);
@@ -197,7 +197,7 @@ fn expired_ranges_are_taken_out() {
 }
 
 #[test]
-fn a_clock_that_runs_behind_does_not_make_ranges_older() {
+fn enqueue_time_never_decreases() {
     let mut packer = packer();
     offer(&mut packer, sized(0, 0, 100), 50 * MS);
     offer(&mut packer, sized(0, 1, 100), 40 * MS);
@@ -206,18 +206,18 @@ fn a_clock_that_runs_behind_does_not_make_ranges_older() {
 }
 
 #[test]
-fn an_object_that_is_held_back_grows_until_it_is_full_or_its_first_byte_too_old() {
+fn delayed_object_grows_until_full_or_max_delay() {
     let mut packer = packer();
     packer.hold(70 * MS);
     offer(&mut packer, sized(0, 0, 500), 10 * MS);
     assert_eq!(packer.due(10 * MS), Some(60 * MS));
     offer(&mut packer, sized(0, 1, 1500), 10 * MS);
-    assert_eq!(packer.due(10 * MS), Some(60 * MS), "its size makes it due, not free");
+    assert_eq!(packer.due(10 * MS), Some(60 * MS), "reaching the upload threshold does not override the delay");
     packer.hold(500 * MS);
     assert_eq!(packer.due(10 * MS), Some(100 * MS));
     assert!(packer.freeze(109 * MS, 4).is_none());
     offer(&mut packer, sized(0, 2, 1000), 10 * MS);
-    assert_eq!(packer.freeze(10 * MS, 4).expect("it is full").bytes, 3000);
+    assert_eq!(packer.freeze(10 * MS, 4).expect("a full object is not delayed").bytes, 3000);
     packer.hold(Duration::ZERO);
     offer(&mut packer, sized(0, 3, 500), 20 * MS);
     assert_eq!(packer.due(20 * MS), Some(10 * MS));

@@ -1,29 +1,29 @@
-//! What an answer of an object store means for the caller. Pure.
+//! Interprets the HTTP responses of object stores.
 //!
-//! Path: status, error code and headers of one attempt → [`StoreError`] or the bytes that were asked for.
-//! Invariant: a reply to a range get gives exactly the bytes asked, or an error.
+//! This module maps the status, error code and headers of one attempt to a [`StoreError`], and verifies that the
+//! response to a range GET contains exactly the requested bytes. It performs no I/O.
 
 use std::ops::Range;
 
 use super::{Listing, More, StoreError};
 use crate::key::ObjectKey;
 
-/// What came back instead of success.
+/// The details of a failed HTTP request.
 #[derive(Clone, Copy, Debug)]
 pub struct Failure<'a> {
-    /// HTTP status; `None`: no answer.
+    /// The HTTP status, or `None` if no response arrived.
     pub status: Option<u16>,
-    /// The store's own code for the error, if the answer had one.
+    /// The store's error code, such as `NoSuchKey`, if the response contains one.
     pub code: Option<&'a str>,
-    /// Text for people.
+    /// A human-readable error message.
     pub text: &'a str,
 }
 
-/// Sorts a failure by what the caller does next.
+/// Maps a failed request to the [`StoreError`] variant that determines how the caller handles it.
 #[must_use]
 pub fn classify(failure: Failure<'_>) -> StoreError {
     let why = describe(failure);
-    // Codes first: services send some of them with more than one status.
+    // The error code takes precedence, because stores send some codes with more than one status.
     match failure.code {
         Some(
             "RequestTimeout"
@@ -51,7 +51,7 @@ pub fn classify(failure: Failure<'_>) -> StoreError {
         Some(501) => StoreError::Refused { why },
         Some(500..) => StoreError::Unknown { why, is_late: false },
         Some(300..500) => StoreError::Refused { why },
-        // A success that could not be read.
+        // The status indicates success, but the response could not be parsed.
         Some(_) => StoreError::Unknown { why, is_late: false },
     }
 }
@@ -68,38 +68,43 @@ fn describe(failure: Failure<'_>) -> String {
     }
 }
 
-/// What a person can do about it.
+/// Returns advice for the operator if the error code indicates a configuration problem.
 fn remedy(code: &str) -> Option<&'static str> {
     match code {
         "SignatureDoesNotMatch" | "InvalidAccessKeyId" => {
-            Some("look at AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the region in remote.wal.storage.url")
+            Some("check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the region in remote.wal.storage.url")
         }
-        "AccessDenied" => Some("give the keys the right to read, write, list and delete objects of this bucket"),
-        "AuthenticationFailed" => {
-            Some("look at the account in remote.wal.storage.url and at AZURE_STORAGE_ACCOUNT_KEY")
+        "AccessDenied" => {
+            Some("grant these credentials permission to read, write, list and delete objects in the bucket")
         }
+        "AuthenticationFailed" => Some("check the account in remote.wal.storage.url and AZURE_STORAGE_ACCOUNT_KEY"),
         "AuthorizationPermissionMismatch" => {
-            Some("give this identity the role Storage Blob Data Contributor for the container")
+            Some("grant this identity the Storage Blob Data Contributor role on the container")
         }
         "NoSuchBucket" | "ContainerNotFound" => {
-            Some("create the bucket, or name another one in remote.wal.storage.url")
+            Some("create the bucket, or specify a different one in remote.wal.storage.url")
         }
-        "NotImplemented" => Some("use a store with conditional writes (If-None-Match) and range reads"),
+        "NotImplemented" => Some("use a store that supports conditional writes (If-None-Match) and range reads"),
         _ => None,
     }
 }
 
-/// Where the asked bytes lie in the body of a reply to a range get.
+/// Returns the position of the requested bytes within the body of a response to a range GET.
 ///
-/// `content_range` is the header of that name (a 206 has it, a 200 does not), `content_length` the length of the body.
-/// A 200 with the whole object is accepted and cut; a range that was clamped means that the object is shorter.
+/// `content_range` is the `Content-Range` header, which a 206 response has and a 200 response does not. A 200 response
+/// with the whole object is accepted, and the caller extracts the returned range from it.
+///
+/// # Errors
+/// [`StoreError::OutOfRange`] if the object ends before the requested range does, or [`StoreError::InvalidResponse`] if
+/// the headers do not match the request.
 pub fn place_range(
     asked: &Range<u64>,
     content_range: Option<&str>,
     content_length: Option<u64>,
 ) -> Result<Range<u64>, StoreError> {
     let Some(content_range) = content_range else {
-        let length = content_length.ok_or_else(|| bad("whole object without a length".to_owned()))?;
+        let length =
+            content_length.ok_or_else(|| bad("response has neither Content-Range nor Content-Length".to_owned()))?;
         return if length < asked.end {
             Err(StoreError::OutOfRange { asked: asked.end, length: Some(length) })
         } else {
@@ -107,44 +112,47 @@ pub fn place_range(
         };
     };
     let (range, total) =
-        parse_content_range(content_range).ok_or_else(|| bad(format!("content-range {content_range:?}")))?;
+        parse_content_range(content_range).ok_or_else(|| bad(format!("invalid Content-Range {content_range:?}")))?;
     if total < asked.end {
         return Err(StoreError::OutOfRange { asked: asked.end, length: Some(total) });
     }
     if range != *asked {
-        return Err(bad(format!("range {range:?} for {asked:?}")));
+        return Err(bad(format!("received range {range:?}, requested {asked:?}")));
     }
     if content_length.is_some_and(|length| length != asked.end - asked.start) {
-        return Err(bad(format!("length {content_length:?} for {asked:?}")));
+        return Err(bad(format!("Content-Length {content_length:?} does not match requested range {asked:?}")));
     }
     Ok(0..asked.end - asked.start)
 }
 
-/// The names of a page that follow `after`. Some stores know no such question and begin every page anew: whoever asks for the next one until
-/// there is none would ask for ever.
+/// Removes the keys up to and including `after` from a page.
+///
+/// # Errors
+/// [`StoreError::InvalidResponse`] if no key remains although more pages follow. Some stores ignore the start key and
+/// always return the first page, which would make the caller loop forever.
 pub fn names_behind(mut page: Listing, after: Option<&ObjectKey>) -> Result<Listing, StoreError> {
     page.objects.retain(|object| after.is_none_or(|after| object.key > *after));
     if page.objects.is_empty() && page.more == More::Yes {
         let after = after.map_or("", ObjectKey::as_str);
-        return Err(bad(format!("a page has no names behind {after:?}, and is not the last")));
+        return Err(bad(format!("listing returned no keys after {after:?} but is truncated")));
     }
     Ok(page)
 }
 
-/// Length of the object as a 416 tells it: `bytes */total`.
+/// Parses the object length from the `Content-Range` header of a 416 response (`bytes */total`).
 #[must_use]
 pub fn length_of_unsatisfied(content_range: &str) -> Option<u64> {
     content_range.strip_prefix("bytes */")?.parse().ok()
 }
 
-/// The text of the first element of this name in the body of an error; elements of errors are flat.
+/// Returns the text of the first element called `name` in an XML error body. The element must not have children.
 #[must_use]
 pub fn xml_element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = body.split_once(&format!("<{name}>"))?;
     rest.split_once("</").map(|(text, _)| text)
 }
 
-/// An error with what caused it: the innermost cause says what happened, the outer ones only that something did.
+/// Formats an error together with its chain of sources, since usually only the innermost one is informative.
 #[must_use]
 pub fn causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
@@ -160,7 +168,7 @@ fn bad(why: String) -> StoreError {
     StoreError::BadReply { why }
 }
 
-/// `bytes first-last/total`, last inclusive.
+/// Parses `bytes first-last/total`, where `last` is inclusive.
 fn parse_content_range(text: &str) -> Option<(Range<u64>, u64)> {
     let (range, total) = text.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = range.split_once('-')?;
@@ -178,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn conflict_exists_and_missing_are_told_apart() {
+    fn distinguishes_conflict_already_exists_and_not_found() {
         assert_eq!(kind(409, Some("ConditionalRequestConflict")), StoreError::Conflict);
         assert_eq!(kind(412, None), StoreError::Exists);
         assert_eq!(kind(404, Some("NoSuchKey")), StoreError::Missing);
@@ -189,14 +197,14 @@ mod tests {
     }
 
     #[test]
-    fn code_and_message_are_found_in_a_body() {
+    fn extracts_code_and_message_from_xml_body() {
         let body = "<?xml version=\"1.0\"?><Error><Code>NoSuchKey</Code><Message>no such</Message></Error>";
         assert_eq!((xml_element(body, "Code"), xml_element(body, "Message")), (Some("NoSuchKey"), Some("no such")));
         assert_eq!((xml_element(body, "Key"), xml_element("<Code>cut", "Code")), (None, None));
     }
 
     #[test]
-    fn what_passes_by_itself_is_retried_whatever_its_status() {
+    fn transient_error_codes_are_retried_regardless_of_status() {
         let cases = [
             (400, "RequestTimeout"),
             (400, "ExpiredToken"),
@@ -211,14 +219,14 @@ mod tests {
     }
 
     #[test]
-    fn access_denied_is_refused_and_not_missing() {
+    fn access_denied_is_rejected_rather_than_not_found() {
         assert!(matches!(kind(403, Some("AccessDenied")), StoreError::Refused { .. }));
         assert!(matches!(kind(501, Some("NotImplemented")), StoreError::Refused { .. }));
         assert!(matches!(kind(301, Some("PermanentRedirect")), StoreError::Refused { .. }));
     }
 
     #[test]
-    fn what_a_person_has_to_change_comes_with_its_remedy() {
+    fn configuration_errors_include_operator_advice() {
         let remedies = [
             ("SignatureDoesNotMatch", "AWS_SECRET_ACCESS_KEY"),
             ("NoSuchBucket", "create the bucket"),
@@ -231,16 +239,16 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_that_nobody_told_is_unknown() {
+    fn internal_error_and_missing_response_have_unknown_outcome() {
         assert!(matches!(kind(500, Some("InternalError")), StoreError::Unknown { .. }));
         assert!(matches!(classify(Failure { status: None, code: None, text: "reset" }), StoreError::Unknown { .. }));
     }
 
     #[test]
-    fn only_the_asked_range_is_taken() {
+    fn accepts_only_the_requested_range() {
         let asked = 100..200;
         assert_eq!(place_range(&asked, Some("bytes 100-199/1000"), Some(100)), Ok(0..100));
-        assert_eq!(place_range(&asked, None, Some(1000)), Ok(100..200), "the whole object is cut");
+        assert_eq!(place_range(&asked, None, Some(1000)), Ok(100..200), "the range is extracted from the whole object");
         let bad = [
             (Some("bytes 0-99/1000"), Some(100)),
             (Some("bytes 100-149/1000"), Some(50)),
@@ -256,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_begins_every_page_anew_is_not_asked_for_ever() {
+    fn listing_fails_if_store_ignores_start_key() {
         let names = ["a", "b", "c"].map(ObjectKey::new);
         let first = |more| {
             let objects = names.iter().map(|key| ListedObject { key: key.clone(), length: 1, modified_ms: 0 });
@@ -273,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clamped_range_tells_that_the_object_is_shorter() {
+    fn clamped_range_is_reported_as_out_of_range() {
         let short = Err(StoreError::OutOfRange { asked: 200, length: Some(150) });
         assert_eq!(place_range(&(100..200), Some("bytes 100-149/150"), Some(50)), short);
         assert_eq!(place_range(&(100..200), None, Some(150)), short);

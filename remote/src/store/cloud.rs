@@ -1,9 +1,11 @@
-//! Google Cloud Storage and Azure Blob Storage, behind store threads: settings and credentials.
+//! Object stores for Google Cloud Storage and Azure Blob Storage.
 //!
-//! Path: [`open_gs`], [`open_az`] → store threads → `client` → the crate `object_store`, which signs → `wire` (each HTTP request:
-//! counted, and its answer sorted). `marks` (Pure) lets a listing go on where the store gives marks instead of taking names.
-//! Invariant: the crate's own retries are off, so that what is counted is what was sent. The crate also finds credentials and
-//! renews them as either cloud's own tools do: variables, a file, the identity of the workload or of the instance.
+//! Requests run on store threads and are signed by the `object_store` crate. That crate also loads and refreshes
+//! credentials from the usual sources: environment variables, a credentials file, workload identity or instance
+//! identity.
+//!
+//! The crate's own retries are disabled and its HTTP client is replaced, so that every request sent is counted and
+//! classified here.
 
 mod client;
 mod marks;
@@ -25,23 +27,23 @@ use super::threads::ThreadedStore;
 use crate::limits::{ATTEMPT_TIMEOUT, CONNECTION_IDLE_MAX};
 use crate::url::{AzUrl, GsUrl};
 
-/// How to reach a bucket, beside its URL.
+/// Connection settings for a GCS bucket or an Azure container, in addition to its URL.
 #[derive(Clone)]
 pub struct CloudSettings {
-    /// The environment: `GOOGLE_…` and `AZURE_…` say as whom.
+    /// The environment variables. Those starting with `GOOGLE_` or `AZURE_` configure the credentials.
     pub variables: Vec<(String, String)>,
-    /// `remote.wal.store.threads`, at least 1.
+    /// The number of store threads (`remote.wal.store.threads`), at least 1.
     pub threads: usize,
-    /// For a new connection.
+    /// The timeout for establishing a connection.
     pub connect_timeout: Duration,
-    /// For one attempt with its whole body.
+    /// The timeout for one attempt, including its body.
     pub attempt_timeout: Duration,
-    /// After which an unused connection is closed.
+    /// How long an idle connection is kept open.
     pub idle_timeout: Duration,
 }
 
 impl CloudSettings {
-    /// One thread, 1 s to connect, 4 s per attempt, connections idle for at most 15 s.
+    /// Returns the defaults: one thread, a 1 s connect timeout, a 4 s attempt timeout and a 15 s idle timeout.
     #[must_use]
     pub fn new(variables: Vec<(String, String)>) -> Self {
         Self {
@@ -53,23 +55,23 @@ impl CloudSettings {
         }
     }
 
-    /// What the variables of one cloud say that the crate knows.
+    /// Returns the environment variables that start with `cloud` and that `object_store` recognizes as config keys.
     fn of<'a, K: FromStr>(&'a self, cloud: &'a str) -> impl Iterator<Item = (K, &'a str)> {
         let of_cloud = self.variables.iter().filter(move |(name, _)| name.starts_with(cloud));
         of_cloud.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.as_str())))
     }
 }
 
-/// Starts the store threads of a bucket of Google Cloud Storage. Nothing is sent yet.
+/// Starts the store threads for a Google Cloud Storage bucket. No request is sent yet.
 ///
 /// # Errors
-/// The URL's endpoint, or what the variables say of credentials, cannot be used.
+/// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
 pub fn open_gs(url: &GsUrl, settings: &CloudSettings) -> io::Result<ThreadedStore> {
     ThreadedStore::start(settings.threads, |counters| {
         let variables = settings.of("GOOGLE_");
         let mut builder = variables.fold(GoogleCloudStorageBuilder::new(), |b, (key, value)| b.with_config(key, value));
         if url.service().starts_with("http://") {
-            // Emulators ask for no token, and nobody else may read one.
+            // Emulators need no token, and a real token must never be sent over plain HTTP.
             builder = builder.with_bearer_token("");
         }
         let store = builder
@@ -82,10 +84,10 @@ pub fn open_gs(url: &GsUrl, settings: &CloudSettings) -> io::Result<ThreadedStor
     })
 }
 
-/// Starts the store threads of a container of Azure Blob Storage. Nothing is sent yet.
+/// Starts the store threads for an Azure Blob Storage container. No request is sent yet.
 ///
 /// # Errors
-/// The URL's endpoint, or what the variables say of credentials, cannot be used.
+/// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
 pub fn open_az(url: &AzUrl, settings: &CloudSettings) -> io::Result<ThreadedStore> {
     let marks = Arc::new(Mutex::new(Marks::default()));
     ThreadedStore::start(settings.threads, |counters| {
@@ -95,7 +97,7 @@ pub fn open_az(url: &AzUrl, settings: &CloudSettings) -> io::Result<ThreadedStor
             builder = builder.with_msi_endpoint(endpoint);
         }
         let store = builder
-            // The URL alone says where.
+            // Only the URL selects the endpoint. Ignore an emulator setting in the environment.
             .with_use_emulator(false)
             .with_account(&url.account)
             .with_container_name(&url.container)

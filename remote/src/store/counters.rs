@@ -1,9 +1,10 @@
-//! Counts of attempts, shared by a store and whoever shows them.
+//! Request and byte counters of an object store client.
 //!
-//! Counted like the bucket's ledger: every attempt sent, by verb and by class of the status that came back; bytes are
-//! those of object bodies. An attempt without an answer has the class `Unanswered`, which the ledger may or may not
-//! have seen (DESIGN 13.9).
-//! Invariant: an attempt counts for one [`Purpose`], so the sum over purposes is what the ledger holds.
+//! The counters mirror the store's own accounting. Every attempt is counted by method and status class, and byte counts
+//! include object bodies only. An attempt that gets no response is counted separately, because the store may or may not
+//! have received it.
+//!
+//! Each attempt is attributed to exactly one [`Purpose`], so the sum over all purposes is the total.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,33 +12,33 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::StoreError;
 
-/// What a request is made for.
+/// The reason for a request, used to attribute costs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Purpose {
-    /// Combined objects are written, and read where the answer to that was lost.
+    /// Uploading WAL objects, and reading them back after a PUT response was lost.
     Wal,
-    /// Objects are read for logs that follow.
+    /// Downloading WAL objects as a follower.
     Follower,
-    /// What continues the log of a leader is looked for.
+    /// Scanning the remote WAL for records that a new leader is missing.
     Search,
-    /// At start: can the bucket do what the log needs.
+    /// Checking the capabilities of the bucket at startup.
     Probe,
-    /// Old objects are listed and deleted.
+    /// Listing and deleting expired WAL objects.
     Sweep,
-    /// Nothing is wanted but a connection for the next object.
+    /// Keeping a connection open for the next upload.
     Warm,
-    /// Closed segments are copied to the slow store, looked at and deleted there.
+    /// Uploading, listing and deleting segments in tiered storage.
     Tier,
-    /// They are read there.
+    /// Reading segments from tiered storage.
     TierRead,
 }
 
 impl Purpose {
-    /// Every purpose.
+    /// All purposes, in declaration order.
     pub const ALL: [Self; 8] =
         [Self::Wal, Self::Follower, Self::Search, Self::Probe, Self::Sweep, Self::Warm, Self::Tier, Self::TierRead];
 
-    /// Name in metrics.
+    /// Returns the metric label value.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -66,26 +67,26 @@ impl Purpose {
     }
 }
 
-/// Kind of request, as it is billed.
+/// The type of a request, which determines its price.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Verb {
-    /// Write an object.
+    /// Writes an object.
     Put,
-    /// Read an object or a range of it.
+    /// Reads an object or a range of it.
     Get,
-    /// Ask for an object's facts.
+    /// Reads the metadata of an object.
     Head,
-    /// Delete one or many.
+    /// Deletes one or more objects.
     Delete,
-    /// List names.
+    /// Lists keys.
     List,
 }
 
 impl Verb {
-    /// Every verb.
+    /// All request types, in declaration order.
     pub const ALL: [Self; 5] = [Self::Put, Self::Get, Self::Head, Self::Delete, Self::List];
 
-    /// Name in metrics and in the ledger.
+    /// Returns the label value used in metrics and request ledgers.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -108,26 +109,26 @@ impl Verb {
     }
 }
 
-/// Class of the answer.
+/// The class of an HTTP response status.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum StatusClass {
-    /// 1xx and 2xx.
+    /// A 1xx or 2xx status.
     Success,
-    /// 3xx.
+    /// A 3xx status.
     Redirect,
-    /// 4xx.
+    /// A 4xx status.
     ClientError,
-    /// 5xx and anything above.
+    /// A status of 500 or higher.
     ServerError,
-    /// No status came.
+    /// No response was received.
     Unanswered,
 }
 
 impl StatusClass {
-    /// Every class.
+    /// All status classes, in declaration order.
     pub const ALL: [Self; 5] = [Self::Success, Self::Redirect, Self::ClientError, Self::ServerError, Self::Unanswered];
 
-    /// Class of an HTTP status.
+    /// Returns the class of an HTTP status code.
     #[must_use]
     pub const fn of(status: u16) -> Self {
         match status {
@@ -138,7 +139,7 @@ impl StatusClass {
         }
     }
 
-    /// Class of an answer of a store that has no statuses.
+    /// Derives an equivalent class from the result of a store that does not use HTTP.
     #[must_use]
     pub fn of_outcome<T>(outcome: &Result<T, StoreError>) -> Self {
         match outcome {
@@ -148,7 +149,7 @@ impl StatusClass {
         }
     }
 
-    /// Name in metrics and in the ledger.
+    /// Returns the label value used in metrics and request ledgers.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -171,7 +172,8 @@ impl StatusClass {
     }
 }
 
-/// Running counts of one client of a bucket; clones share them. What is counted here counts for one purpose.
+/// A handle to the live counters of a store client. Clones share the counters, and each handle records under one
+/// [`Purpose`].
 #[derive(Clone)]
 pub struct StoreCounters {
     cells: Arc<[Cells; 8]>,
@@ -186,30 +188,30 @@ struct Cells {
 }
 
 impl Default for StoreCounters {
-    /// Counts for the log until it is told otherwise.
+    /// Creates counters that record under [`Purpose::Wal`].
     fn default() -> Self {
         Self { cells: Arc::default(), purpose: Purpose::Wal }
     }
 }
 
 impl StoreCounters {
-    /// The same counts; what is counted there counts for `purpose`.
+    /// Returns a handle to the same counters that records under `purpose`.
     #[must_use]
     pub fn counting(&self, purpose: Purpose) -> Self {
         Self { cells: Arc::clone(&self.cells), purpose }
     }
 
-    /// Counts one attempt with its answer.
+    /// Records one attempt and the class of its response.
     pub fn attempt(&self, verb: Verb, class: StatusClass) {
         self.own().attempts[verb.index()][class.index()].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts bytes of an object body that were sent.
+    /// Records uploaded object bytes.
     pub fn sent(&self, bytes: u64) {
         self.own().sent_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts bytes of an object body that came.
+    /// Records downloaded object bytes.
     pub fn received(&self, bytes: u64) {
         self.own().received_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -218,13 +220,13 @@ impl StoreCounters {
         &self.cells[self.purpose.index()]
     }
 
-    /// The counts now, for all purposes together.
+    /// Returns a snapshot of the counters, summed over all purposes.
     #[must_use]
     pub fn counts(&self) -> StoreCounts {
         Purpose::ALL.into_iter().fold(StoreCounts::default(), |sum, purpose| sum.and(&self.counts_for(purpose)))
     }
 
-    /// The counts now, for one purpose.
+    /// Returns a snapshot of the counters for one purpose.
     #[must_use]
     pub fn counts_for(&self, purpose: Purpose) -> StoreCounts {
         let cells = &self.cells[purpose.index()];
@@ -242,36 +244,36 @@ impl fmt::Debug for StoreCounters {
     }
 }
 
-/// Counts at one moment.
+/// A snapshot of [`StoreMetrics`].
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct StoreCounts {
     attempts: [[u64; 5]; 5],
-    /// Bytes of object bodies sent.
+    /// The number of object bytes uploaded.
     pub sent_bytes: u64,
-    /// Bytes of object bodies received.
+    /// The number of object bytes downloaded.
     pub received_bytes: u64,
 }
 
 impl StoreCounts {
-    /// Attempts of one verb and class.
+    /// Returns the number of attempts of one request type that ended with the given status class.
     #[must_use]
     pub fn of(&self, verb: Verb, class: StatusClass) -> u64 {
         self.attempts[verb.index()][class.index()]
     }
 
-    /// Attempts of one verb, whatever came back.
+    /// Returns the number of attempts of one request type, regardless of their outcome.
     #[must_use]
     pub fn attempts(&self, verb: Verb) -> u64 {
         self.attempts[verb.index()].iter().sum()
     }
 
-    /// Attempts of one verb that a store answered.
+    /// Returns the number of attempts of one request type that received a response.
     #[must_use]
     pub fn answered(&self, verb: Verb) -> u64 {
         self.attempts(verb) - self.of(verb, StatusClass::Unanswered)
     }
 
-    /// Both together.
+    /// Returns the sum of two snapshots.
     #[must_use]
     pub fn and(&self, other: &Self) -> Self {
         let mut sum = *self;
@@ -285,7 +287,7 @@ impl StoreCounts {
         sum
     }
 
-    /// What was added since `earlier`.
+    /// Returns the increase since the snapshot `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let mut difference = *self;
@@ -305,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clones_share_counts_and_answered_leaves_out_what_got_no_answer() {
+    fn clones_share_counters_and_responses_exclude_timeouts() {
         let counters = StoreCounters::default();
         counters.clone().attempt(Verb::Put, StatusClass::of(200));
         counters.attempt(Verb::Put, StatusClass::of(503));
@@ -319,7 +321,7 @@ mod tests {
         assert_eq!(counters.counts().since(&counts).sent_bytes, 5);
     }
     #[test]
-    fn each_attempt_counts_for_one_purpose_and_all_of_them_are_the_whole() {
+    fn attempts_are_attributed_to_one_purpose_and_sum_to_total() {
         let wal = StoreCounters::default();
         let follower = wal.counting(Purpose::Follower);
         wal.attempt(Verb::Put, StatusClass::Success);

@@ -1,8 +1,10 @@
-//! Reads committed logs straight out of the cluster's buckets: every object once, in the order in which they were written.
+//! Reads committed records directly from the cluster's buckets, without fetching them from a broker.
 //!
-//! Path: listing → GETs, several under way, answered in order → slices → [`crate::direct`] decides → the caller.
-//! Cost: one GET per object, whole; a listing per 1000 objects. What waits for its predecessors is bounded: at the bound the
-//! largest gap is left to a broker.
+//! The reader lists all WAL objects, downloads them concurrently, and processes them in the order in which they were
+//! written. A [`LogAssembler`] per partition selects and orders the committed batches.
+//!
+//! A read costs one GET per object and one LIST per 1,000 objects. Out-of-order data is buffered up to a limit, beyond
+//! which the reader reports a gap that the caller must fetch from a broker.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -24,25 +26,27 @@ use crate::seal::SEAL_LENGTH;
 
 const RETRY: Duration = Duration::from_millis(100);
 
-/// What a direct read gives.
+/// One unit of output of a direct read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Piece {
-    /// Whole batches, going on where the last piece of the partition ended.
+    /// Whole batches that are contiguous with the partition's previous output.
     Records(Bytes),
-    /// Offsets that no object holds.
+    /// A range of offsets that is not available from the bucket.
     Gap(Range<Offset>),
 }
 
-/// The read of an object that is under way.
+/// An in-flight download of one object.
 type Read = Task<Result<Vec<SliceBytes>, StoreError>>;
 
-/// An object, and the bucket that holds it.
+/// A listed object and the bucket that contains it.
 type Held = (Rc<dyn ObjectStore>, ListedObject);
 
-/// Reads these partitions to their high watermarks, from all buckets of a cluster. `prefix` is that of their URLs.
+/// Reads `partitions` up to their high watermarks from all buckets of a cluster, and passes the output to `emit`.
+///
+/// `prefix` is the key prefix from the bucket URLs.
 ///
 /// # Errors
-/// A bucket cannot be listed, or an object that exists cannot be read.
+/// [`StoreError`] if a bucket cannot be listed or an existing object cannot be read.
 pub async fn read(
     stores: &[Rc<dyn ObjectStore>],
     prefix: &str,
@@ -63,7 +67,7 @@ pub async fn read(
         let Some((_, read)) = reads.pop_front() else { break };
         for slice in read.await? {
             let key = slice.header.key;
-            let assembly = assemblies.get_mut(&key).expect("only wanted slices are read");
+            let assembly = assemblies.get_mut(&key).expect("only slices of requested partitions are returned");
             assembly.offer(slice);
             pass_on(key, assembly, &mut pass);
         }
@@ -84,12 +88,12 @@ fn pass_on(key: PartitionKey, assembly: &mut Assembly, pass: &mut impl FnMut(Par
     }
 }
 
-/// While too much waits, the partition with most of it waits no longer for what comes before.
+/// Enforces the buffer limit by skipping the next gap of the partition that has buffered the most bytes.
 fn leave_gaps(assemblies: &mut BTreeMap<PartitionKey, Assembly>, pass: &mut impl FnMut(PartitionKey, Piece)) {
     let waiting = |assemblies: &BTreeMap<_, Assembly>| assemblies.values().map(Assembly::waiting_bytes).sum::<usize>();
     while u64::try_from(waiting(assemblies)).is_ok_and(|bytes| bytes > DIRECT_BYTES_MAX) {
         let most = assemblies.iter_mut().max_by_key(|(_, assembly)| assembly.waiting_bytes());
-        let (key, assembly) = most.expect("something waits");
+        let (key, assembly) = most.expect("some partition has buffered slices");
         if let Some(gap) = assembly.gap() {
             pass(*key, Piece::Gap(gap));
         }
@@ -97,7 +101,8 @@ fn leave_gaps(assemblies: &mut BTreeMap<PartitionKey, Assembly>, pass: &mut impl
     }
 }
 
-/// All combined objects below the prefix, of every incarnation of the cluster: topic ids tell whose they are.
+/// Lists the WAL objects under `prefix`, oldest first. All cluster incarnations are included, because topic IDs
+/// identify the data unambiguously.
 async fn list(stores: &[Rc<dyn ObjectStore>], prefix: &str) -> Result<Vec<Held>, StoreError> {
     let root = root_of(prefix);
     let is_ours = |object: &ListedObject| {
@@ -116,7 +121,7 @@ async fn list(stores: &[Rc<dyn ObjectStore>], prefix: &str) -> Result<Vec<Held>,
     Ok(objects)
 }
 
-/// Objects that confirm acks=all lie beside the others, with seals and checkpoints.
+/// Returns whether `object` is a WAL object of a regular or sequenced stream, as opposed to a seal or a checkpoint.
 fn is_combined(space: &KeySpace, object: &ListedObject) -> bool {
     let is_gapless = || {
         let stream = space.stream_of_gapless(&object.key)?;
@@ -125,7 +130,8 @@ fn is_combined(space: &KeySpace, object: &ListedObject) -> bool {
     space.parse_wal_object(&object.key).is_some() || (object.length != SEAL_LENGTH && is_gapless().is_some())
 }
 
-/// The wanted slices of one object that pass their checks; none if it was deleted meanwhile. What is damaged is a gap.
+/// Downloads an object and returns its valid slices of the requested partitions. Deleted or corrupt data is omitted and
+/// later reported as a gap.
 async fn slices((store, object): Held, wanted: Rc<Vec<PartitionKey>>) -> Result<Vec<SliceBytes>, StoreError> {
     let mut attempts = 0;
     let bytes = loop {
@@ -156,7 +162,7 @@ mod tests {
     use crate::store::SimulatedBucket;
 
     #[test]
-    fn an_empty_object_has_no_slices() {
+    fn empty_object_has_no_slices() {
         let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
         let reading = async move {
             let key = ObjectKey::new("p/i/wal/1/7/00000000000000000000");
@@ -165,6 +171,6 @@ mod tests {
             let object = ListedObject { key, length: 0, modified_ms: 0 };
             assert_eq!(slices((store, object), Rc::default()).await.map(|slices| slices.len()), Ok(0));
         };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), reading).expect("it ends");
+        world.block_on(&world.machine("one"), Duration::from_secs(60), reading).expect("the read completes");
     }
 }

@@ -1,10 +1,11 @@
-//! A shared or multi-attach volume as the bucket: objects are files, behind store threads.
+//! An object store that keeps objects as files on a shared or multi-attach volume.
 //!
-//! Path: [`open`] → store threads → here, where each blocking call runs on a thread of its own and is given up after the limit of
-//! an attempt → [`volume`] (what is done on the file system), [`walk`] (listings), [`failure`] (Pure: what an error means).
-//! Invariant: create-only is decided by the file system, at one moment and for every machine that has it mounted; an object is
-//! seen whole or not at all, and a put that was answered outlives a power loss of the machine that wrote it.
-//! Cost of a put: a file written and synced, one `link`, one sync of its folder.
+//! Each blocking file system call runs on its own thread, and the caller stops waiting for it after the attempt
+//! timeout.
+//!
+//! The file system enforces create-only writes atomically for all machines that mount the volume. Readers see either a
+//! whole object or none, and a successful PUT survives a power loss of the writing machine. A PUT costs one file write
+//! and sync, one `link` call and one directory sync.
 
 mod failure;
 mod volume;
@@ -27,29 +28,29 @@ use crate::key::ObjectKey;
 use crate::limits::{ATTEMPT_TIMEOUT, FILE_CALLS_MAX};
 use crate::url::FileUrl;
 
-/// How to use a folder as a bucket.
+/// The configuration of a file store.
 #[derive(Clone, Debug)]
 pub struct FileSettings {
-    /// The folder; every broker names the same one, on the same volume.
+    /// The root directory. All brokers must use the same directory on the same volume.
     pub folder: PathBuf,
-    /// `remote.wal.store.threads`, at least 1.
+    /// The number of store threads (`remote.wal.store.threads`), at least 1.
     pub threads: usize,
-    /// For one attempt. A volume that hangs is an unknown outcome after it.
+    /// The timeout for one attempt. If the volume hangs for longer, the outcome is reported as unknown.
     pub attempt_timeout: Duration,
 }
 
 impl FileSettings {
-    /// One thread, 4 s per attempt.
+    /// Returns the defaults: one thread and a 4 s attempt timeout.
     #[must_use]
     pub fn new(url: FileUrl) -> Self {
         Self { folder: url.folder, threads: 1, attempt_timeout: ATTEMPT_TIMEOUT }
     }
 }
 
-/// Looks at the folder and starts the store threads.
+/// Checks the root directory and starts the store threads.
 ///
 /// # Errors
-/// The folder is not there, is no folder, or may not be written; the text says what to do.
+/// If the root does not exist, is not a directory or is not writable. The message includes advice for the operator.
 pub fn open(settings: &FileSettings) -> io::Result<ThreadedStore> {
     let volume = Arc::new(Volume::open(&settings.folder)?);
     ThreadedStore::start(settings.threads, |counters| {
@@ -62,7 +63,7 @@ pub fn open(settings: &FileSettings) -> io::Result<ThreadedStore> {
     })
 }
 
-/// Belongs to one store thread; the volume is shared.
+/// The client of one store thread. All clients share the [`Volume`].
 #[derive(Clone)]
 struct FileClient {
     volume: Arc<Volume>,
@@ -72,7 +73,7 @@ struct FileClient {
 }
 
 impl FileClient {
-    /// One blocking call. After its limit it goes on by itself and holds its slot until it ends.
+    /// Runs one blocking call. A call that times out keeps running and holds its permit until it returns.
     async fn attempt<T: Send + 'static>(
         &self,
         verb: Verb,
@@ -80,9 +81,11 @@ impl FileClient {
     ) -> Result<T, StoreError> {
         let limit = Instant::now() + self.attempt_timeout;
         let Ok(slot) = timeout_at(limit, Arc::clone(&self.calls).acquire_owned()).await else {
-            // Nothing was begun: no attempt is counted.
+            // The call never started, so it is not counted as an attempt.
             let folder = self.volume.folder().display();
-            let why = format!("{FILE_CALLS_MAX} calls hang on the volume of {folder}: see that it answers");
+            let why = format!(
+                "{FILE_CALLS_MAX} file system calls are blocked on {folder}; check that the volume is responsive"
+            );
             return Err(StoreError::Retry { why });
         };
         let slot = slot.expect("the semaphore is never closed");

@@ -1,48 +1,48 @@
-//! When a request that takes long is sent a second time. Pure: time is handed in.
+//! Decides when a slow request is hedged, that is, sent a second time.
 //!
-//! Path: latencies of answered requests → [`Hedge::answered`]; before a request → [`Hedge::patience`] → the caller sends the
-//! same request again once that has passed, and takes whichever answer comes first.
+//! The caller reports latencies to [`HedgePolicy::record_latency`], and sends a duplicate if a request is still pending
+//! after [`HedgePolicy::delay`]. This module performs no I/O.
 //!
-//! Invariant: at most `percent_max` of a hundred requests are sent twice, over any long run and over any short one but for a burst
-//! of `BURST`: a store that became slow for everybody is not asked twice for everything, and the bill grows by no more.
+//! A token bucket limits hedges to `percent_max` percent of requests, plus a burst of `BURST`. This bounds the extra
+//! load and cost when the store becomes slow for all requests.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Latencies that the moving percentile is taken of.
+/// The number of recent latencies from which the percentile is computed.
 const SAMPLES: usize = 256;
 
-/// Fewer say nothing of the slowest of twenty.
+/// The minimum number of samples for a meaningful 95th percentile.
 const SAMPLES_MIN: usize = 40;
 
-/// The percentile is taken anew after so many answers.
+/// The number of responses after which the percentile is recomputed.
 const REFRESH: usize = 16;
 
-/// Second requests that may come in a row.
+/// The maximum number of hedges that can be sent in a burst.
 const BURST: u64 = 4;
 
-/// Earlier than this nobody is asked again: it would be noise of the machine.
+/// The minimum hedging delay. Shorter delays would react to scheduling noise.
 const PATIENCE_MIN: Duration = Duration::from_millis(2);
 
-/// The moving 95th percentile of one kind of request, and how many may be sent twice.
+/// Tracks the moving 95th percentile latency and the hedging budget for one kind of request.
 #[derive(Clone, Debug)]
 pub struct Hedge {
     percent_max: u64,
     latencies: VecDeque<Duration>,
     since_refresh: usize,
     p95: Option<Duration>,
-    /// In hundredths of a request.
+    /// The remaining budget, in hundredths of a request.
     tokens: u64,
 }
 
 impl Hedge {
-    /// At most so many of a hundred requests are sent twice; 0 turns it off.
+    /// Creates a policy that hedges at most `percent_max` percent of requests. Zero disables hedging.
     #[must_use]
     pub fn new(percent_max: u64) -> Self {
         Self { percent_max, latencies: VecDeque::new(), since_refresh: 0, p95: None, tokens: 0 }
     }
 
-    /// A request was answered after so long; a first one, not a second.
+    /// Records the latency of a successful request, measured from its first attempt.
     pub fn answered(&mut self, latency: Duration) {
         self.tokens = (self.tokens + self.percent_max).min(BURST * 100);
         if self.latencies.len() == SAMPLES {
@@ -58,14 +58,14 @@ impl Hedge {
         }
     }
 
-    /// How long a request that begins now is waited for before it is sent again; `None`: it is not.
+    /// Returns how long to wait before hedging a new request, or `None` if it must not be hedged.
     #[must_use]
     pub fn patience(&self) -> Option<Duration> {
         let p95 = self.p95.filter(|_| self.percent_max > 0)?;
         Some(p95.max(PATIENCE_MIN))
     }
 
-    /// Whether a second request may be sent now; takes its place if so.
+    /// Takes the budget for one hedge, and returns whether enough was available.
     pub fn take(&mut self) -> bool {
         let may = self.tokens >= 100;
         if may {
@@ -84,17 +84,17 @@ mod tests {
     }
 
     #[test]
-    fn patience_is_the_moving_percentile_of_what_was_answered() {
+    fn delay_tracks_moving_95th_percentile() {
         let mut hedge = Hedge::new(5);
-        assert_eq!(hedge.patience(), None, "nothing is known yet");
+        assert_eq!(hedge.patience(), None, "there are no samples yet");
         for number in 0..400 {
             hedge.answered(if number % 10 == 0 { ms(40) } else { ms(5) });
         }
-        assert_eq!(hedge.patience(), Some(ms(40)), "one of ten is above the 95th percentile");
+        assert_eq!(hedge.patience(), Some(ms(40)), "a tenth of the requests are slow, which sets the 95th percentile");
         for _ in 0..SAMPLES + REFRESH {
             hedge.answered(ms(6));
         }
-        assert_eq!(hedge.patience(), Some(ms(6)), "what was long ago is forgotten");
+        assert_eq!(hedge.patience(), Some(ms(6)), "old samples are evicted");
         for _ in 0..SAMPLES + REFRESH {
             hedge.answered(Duration::from_micros(300));
         }
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_is_slow_for_everybody_is_asked_twice_by_few() {
+    fn hedges_stay_within_budget_when_all_requests_are_slow() {
         let mut hedge = Hedge::new(2);
         let mut twice = 0;
         for _ in 0..10_000 {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_quiet_time_no_more_than_a_burst_is_sent_twice() {
+    fn unused_budget_accumulates_only_up_to_burst() {
         let mut hedge = Hedge::new(50);
         (0..1000).for_each(|_| hedge.answered(ms(5)));
         assert_eq!((0..100).filter(|_| hedge.take()).count(), usize::try_from(BURST).unwrap());

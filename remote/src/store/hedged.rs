@@ -1,9 +1,10 @@
-//! A request that is sent a second time if its answer takes longer than usual, and whichever answer comes first.
+//! Sends a duplicate of a slow request and uses the first conclusive response.
 //!
-//! Path: [`super::settled`] (puts) and readers of objects → here → one or two attempts of the store.
-//! Rule: R13. Both puts send the same frozen bytes under the same name, create-only: the bucket decides which of them makes the
-//! object, and the other is told that it exists. Who stands there is then read.
-//! A dropped future leaves requests behind that may still be carried out.
+//! Hedging a PUT is safe because both attempts are create-only and send the same bytes under the same key (R13). The
+//! store accepts one of them and reports to the other that the key exists, after which the caller reads the object to
+//! verify that it is its own.
+//!
+//! Dropping the future does not cancel requests that were already sent.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -13,19 +14,19 @@ use sakia_io::{now, timeout};
 use super::hedge::Hedge;
 use super::{StoreError, StoreFuture};
 
-/// How a request came to its answer.
+/// Indicates whether a request was hedged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sent {
-    /// By one attempt.
+    /// Only one attempt was sent.
     Once,
-    /// A second one was sent.
+    /// A second attempt was sent.
     Twice,
 }
 
-/// Whether an error of one attempt is the answer while the other is under way.
+/// A predicate for errors that decide the request without waiting for the other attempt.
 type IsFinal = fn(&StoreError) -> bool;
 
-/// Sends `request`, and once more after [`Hedge::patience`] if it may be.
+/// Sends `request`, and sends it again if it is still pending after [`HedgePolicy::delay`] and the budget allows it.
 pub async fn hedged<T>(
     hedge: &RefCell<Hedge>,
     request: impl Fn() -> StoreFuture<T>,
@@ -49,7 +50,7 @@ pub async fn hedged<T>(
     (sent, outcome)
 }
 
-/// The first good answer, or the first error that is final, or what both together say.
+/// Returns the first success or final error. If both attempts fail otherwise, returns the more informative error.
 async fn first_answer<T>(
     mut first: StoreFuture<T>,
     mut second: StoreFuture<T>,
@@ -68,7 +69,7 @@ async fn first_answer<T>(
         Err(error) => error,
     };
     let rest = if first_ended { second.await } else { first.await };
-    // That the name is taken is known for certain, whatever became of the other.
+    // An existing key is a definite result, regardless of how the other attempt failed.
     rest.map_err(|last| if error == StoreError::Exists { error } else { last })
 }
 
@@ -86,7 +87,7 @@ mod tests {
         Duration::from_millis(number)
     }
 
-    /// A store that answered everything after 5 ms so far.
+    /// Returns a policy that has seen only 5 ms latencies.
     fn known() -> RefCell<Hedge> {
         let mut hedge = Hedge::new(5);
         (0..100).for_each(|_| hedge.answered(ms(5)));
@@ -95,7 +96,9 @@ mod tests {
 
     type Script = &'static [(u64, Result<u64, StoreError>)];
 
-    /// Attempts that end as the script says: after so many ms, with that. How it was sent, what came, when, and how many were sent.
+    /// Runs a hedged request whose attempts follow `script`, a list of delays in milliseconds and results.
+    ///
+    /// Returns whether it was hedged, its result, its duration and the number of attempts.
     fn run(script: Script, is_final: IsFinal) -> (Sent, Result<u64, StoreError>, Duration, usize) {
         let world = World::new(1);
         let machine = world.machine("one");
@@ -114,20 +117,20 @@ mod tests {
             let (how, outcome) = hedged(&hedge, request, is_final).await;
             (how, outcome, now() - began, sent.get())
         });
-        done.expect("it ends")
+        done.expect("the request completes")
     }
 
     const UNKNOWN: StoreError = StoreError::Conflict;
 
     #[test]
-    fn a_quick_answer_is_the_only_one_and_a_slow_one_is_overtaken() {
+    fn hedges_only_slow_requests_and_uses_first_response() {
         assert_eq!(run(&[(4, Ok(1))], |_| false), (Sent::Once, Ok(1), ms(4), 1));
         assert_eq!(run(&[(900, Ok(1)), (4, Ok(2))], |_| false), (Sent::Twice, Ok(2), ms(9), 2));
         assert_eq!(run(&[(7, Ok(1)), (900, Ok(2))], |_| false), (Sent::Twice, Ok(1), ms(7), 2));
     }
 
     #[test]
-    fn that_the_name_is_taken_is_believed_only_when_the_other_attempt_does_not_say_better() {
+    fn success_overrides_already_exists_which_overrides_other_errors() {
         let exists = || Err(StoreError::Exists);
         assert_eq!(run(&[(30, Ok(1)), (4, Err(StoreError::Exists))], |_| false).1, Ok(1));
         assert_eq!(run(&[(30, Err(UNKNOWN)), (4, Err(StoreError::Exists))], |_| false).1, exists());
@@ -136,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_final_error_does_not_wait_for_the_other_attempt() {
+    fn final_error_does_not_wait_for_other_attempt() {
         let missing = |error: &StoreError| *error == StoreError::Missing;
         let (_, outcome, took, _) = run(&[(30, Ok(1)), (4, Err(StoreError::Missing))], missing);
         assert_eq!((outcome, took), (Err(StoreError::Missing), ms(9)));

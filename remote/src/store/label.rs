@@ -1,49 +1,53 @@
-//! Which of a cluster's buckets one is. The bucket says so itself, in an object of three digits, created only if absent.
+//! Verifies that all brokers agree on the index of each bucket.
 //!
-//! Path: a registration begins → [`agree`] → the broker writes there. Before a gapless stream is sealed → [`judge`].
-//! It is written again every hour by whoever may still need something that lies beside it ([`renew`]; Rule: R23).
-//! Rule: R13. Brokers number buckets by their place in `remote.wal.storage.url`, and references and runs name them by it. Where two
-//! lists differ, a stream would be looked for in the wrong bucket, seem empty there, and what it acknowledged would be cut from logs.
+//! References and WAL epochs identify a bucket by its position in `remote.wal.storage.url` (R13). If two brokers listed
+//! the buckets in different orders, recovery would scan the wrong bucket, find an empty stream, and truncate
+//! acknowledged records.
+//!
+//! To prevent this, each bucket stores its index in a three-digit label object. A broker creates or verifies the label
+//! when it registers, and verifies it again before sealing a stream. Brokers also rewrite the label every hour to show
+//! that the cluster's objects are still in use (R23).
 
 use bytes::Bytes;
 
 use super::{CreateOnly, ObjectStore, Put, StoreError};
 use crate::key::KeySpace;
 
-/// Bytes of a label.
+/// The length of a label object in bytes.
 pub const LABEL_LENGTH: u64 = 3;
 
-/// Why a bucket is not used under its number here.
+/// The reason why a bucket cannot be used with the index that this broker has configured.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Disagreement {
-    /// Another broker has given it another one.
+    /// Another broker has labelled the bucket with a different index.
     #[error(
-        "bucket {ours} of remote.wal.storage.url here is bucket {theirs} of other brokers: name the buckets in the same order on all \
-         of them, new ones last"
+        "bucket {ours} in this broker's remote.wal.storage.url is bucket {theirs} on other brokers; list the \
+             buckets in the same order on all brokers, and add new ones at the end"
     )]
     Number {
-        /// Its place in our list.
+        /// The index of the bucket in this broker's configuration.
         ours: u8,
-        /// What the bucket says.
+        /// The index that the label contains.
         theirs: String,
     },
-    /// No broker has written there.
+    /// The bucket has no label, so no broker of this cluster has written to it.
     #[error(
-        "bucket {ours} of remote.wal.storage.url here is not the one that was written: the setting names another one than before"
+        "bucket {ours} in this broker's remote.wal.storage.url has no label of this cluster; check whether \
+             the URL now points to a different bucket"
     )]
     Unwritten {
-        /// Its place in our list.
+        /// The index of the bucket in this broker's configuration.
         ours: u8,
     },
-    /// It did not say.
+    /// The label could not be read or written.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Has the bucket say which number it has, or gives it this one if it has none yet. It can then be written, too.
+/// Labels the bucket with `number` if it has no label yet, and verifies the existing label otherwise.
 ///
 /// # Errors
-/// It has another one, or cannot be written or read.
+/// [`LabelError::IndexMismatch`] if the label has a different index, or [`LabelError::Store`] if a request fails.
 pub async fn agree(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Result<(), Disagreement> {
     let key = space.label();
     match store.put(Put { key: key.clone(), parts: vec![text(number)], create_only: CreateOnly::Yes }).await {
@@ -53,31 +57,33 @@ pub async fn agree(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Res
     }
 }
 
-/// Writes the label again: somebody needs what lies beside it.
+/// Verifies and rewrites the label, which marks the cluster's objects in this bucket as still in use.
 ///
 /// # Errors
-/// The bucket has another number or none, or cannot be written or read.
+/// [`LabelError`] if the label is missing or has a different index, or if a request fails.
 pub async fn renew(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Result<(), Disagreement> {
     let key = space.label();
     judge(store.get(&key, 0..LABEL_LENGTH).await, number)?;
-    // Whoever does the same writes the same.
+    // Overwriting is safe because concurrent writers all write the same bytes.
     Ok(store.put(Put { key, parts: vec![text(number)], create_only: CreateOnly::No }).await?)
 }
 
-/// The time of the bucket's own clock when the label was written last. While a broker lives that is an hour ago at most, and never later than
-/// now: what is older by it is older indeed, whatever clocks of machines say. `None`: there is no label.
+/// Returns the label's modification time according to the bucket's clock, or `None` if there is no label.
+///
+/// While any broker is running, this time is at most an hour old and never in the future. It is therefore a safe
+/// reference for object ages that does not depend on broker clocks.
 ///
 /// # Errors
-/// The store did not answer.
+/// [`StoreError`] if the listing fails.
 pub async fn written_ms(store: &dyn ObjectStore, space: &KeySpace) -> Result<Option<i64>, StoreError> {
     let listing = store.list(space.label().as_str(), None).await?;
     Ok(listing.objects.first().map(|label| label.modified_ms))
 }
 
-/// What a label says to whoever takes its bucket for this one. Pure.
+/// Checks the result of reading a label against the expected index `number`.
 ///
 /// # Errors
-/// The bucket has another number or none, or its label could not be read.
+/// [`LabelError`] if the label is missing, has a different index or could not be read.
 pub fn judge(label: Result<Bytes, StoreError>, number: u8) -> Result<(), Disagreement> {
     match label {
         Ok(label) if label == text(number) => Ok(()),
@@ -105,7 +111,7 @@ mod tests {
     use crate::store::SimulatedBucket;
 
     #[test]
-    fn a_bucket_keeps_the_number_that_it_got_first_and_tells_whoever_has_another() {
+    fn bucket_keeps_first_index_and_rejects_others() {
         let world = World::new(1);
         let bucket = SimulatedBucket::new(1);
         let store = bucket.client("one");
@@ -118,15 +124,19 @@ mod tests {
             assert_eq!(agree(&store, &space, 0).await, told);
             assert_eq!(renew(&store, &space, 0).await, told);
             assert_eq!(renew(&store, &space, 1).await, Ok(()));
-            assert_eq!(renew(&store, &other, 1).await, Err(Disagreement::Unwritten { ours: 1 }), "nothing is made");
-            assert_eq!(agree(&store, &other, 0).await, Ok(()), "another incarnation");
+            assert_eq!(
+                renew(&store, &other, 1).await,
+                Err(Disagreement::Unwritten { ours: 1 }),
+                "renewing must not create a label"
+            );
+            assert_eq!(agree(&store, &other, 0).await, Ok(()), "each incarnation has its own label");
         });
-        done.expect("it ends");
+        done.expect("the test completes");
         assert_eq!(bucket.object(&KeySpace::new("p", "i").label()), Some(Bytes::from_static(b"001")));
     }
 
     #[test]
-    fn a_bucket_without_a_label_is_not_the_one_that_was_written() {
+    fn verification_rejects_missing_unreadable_and_malformed_labels() {
         assert_eq!(judge(Ok(Bytes::from_static(b"015")), 15), Ok(()));
         assert_eq!(judge(Err(StoreError::Missing), 1), Err(Disagreement::Unwritten { ours: 1 }));
         assert_eq!(judge(Err(StoreError::Conflict), 1), Err(Disagreement::Store(StoreError::Conflict)));

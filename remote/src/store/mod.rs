@@ -1,12 +1,11 @@
-//! The object store as the broker sees it: put, range get, delete, list.
+//! The [`ObjectStore`] trait, its implementations, and the operations built on top of it.
 //!
-//! Reading order: this page, [`counters`], [`retry`] (Pure), [`hedge`] (Pure: when to ask twice) and [`hedged`], [`settled`] (one
-//! create-only put to its certain end),
-//! [`classify`] (Pure: what an answer means), [`pages`] (whole listings), [`label`] (which of several buckets one is), [`probe`] (does the bucket do what we need), then the stores: [`simulated`], and each
-//! behind `threads` and with the feature of its name, `s3`, `file` and `cloud` (Google's and Azure's). `open` finds
-//! them by their address; [`direct`] reads logs through any of them.
-//! Invariant: one call of the trait is one attempt: no store retries by itself, so that attempts can be counted and
-//! equal the bucket's ledger.
+//! Each call of the trait is one attempt. No implementation retries internally, so the request counters match what the
+//! store bills. Callers add retries ([`retry`]) and hedging ([`hedge`]), iterate over listings with [`pages`], and
+//! check a bucket with [`probe`] and [`label`].
+//!
+//! The [`simulated`] store is always available. The `s3`, `file` and `cloud` (GCS and Azure) stores are enabled by the
+//! features of the same names and run on dedicated store threads. The `open` module selects one by URL.
 
 pub mod classify;
 #[cfg(feature = "cloud")]
@@ -47,146 +46,148 @@ pub use threads::ThreadedStore;
 
 use crate::key::ObjectKey;
 
-/// A future on one shard.
+/// A boxed future that is not `Send` and stays on one shard.
 pub type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// What every call of a store gives.
+/// The future returned by every [`ObjectStore`] request.
 pub type StoreFuture<T> = LocalBoxFuture<'static, Result<T, StoreError>>;
 
-/// Whether a put may replace an object.
+/// Indicates whether a PUT is conditional on the key not existing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CreateOnly {
-    /// Refuse with [`StoreError::Exists`] if the name is taken.
+    /// Fail with [`StoreError::AlreadyExists`] if the key exists.
     Yes,
-    /// Replace.
+    /// Overwrite any existing object.
     No,
 }
 
-/// One object to write.
+/// A request to write one object.
 #[derive(Clone, Debug)]
 pub struct Put {
-    /// Its name.
+    /// The key of the object.
     pub key: ObjectKey,
-    /// Its bytes in order; sent without joining.
+    /// The object's bytes as a sequence of buffers, which are sent without being concatenated.
     pub parts: Vec<Bytes>,
-    /// Whether the name must be free.
+    /// Whether the request must fail if the key exists.
     pub create_only: CreateOnly,
 }
 
 impl Put {
-    /// Bytes of all parts.
+    /// Returns the total length of the object in bytes.
     #[must_use]
     pub fn length(&self) -> u64 {
         self.parts.iter().map(|part| u64::try_from(part.len()).expect("usize fits u64")).sum()
     }
 }
 
-/// One listed object.
+/// One entry of a listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListedObject {
-    /// Its name.
+    /// The key of the object.
     pub key: ObjectKey,
-    /// Its length in bytes.
+    /// The length of the object in bytes.
     pub length: u64,
-    /// When it was written, by the bucket's clock.
+    /// The last modification time according to the bucket's clock, in milliseconds since the Unix epoch.
     pub modified_ms: i64,
 }
 
-/// One page of a listing, in order of names.
+/// One page of a listing, sorted by key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Listing {
-    /// At most 1000.
+    /// The objects on this page, at most 1,000.
     pub objects: Vec<ListedObject>,
-    /// Whether names follow after the last one.
+    /// Whether more pages follow.
     pub more: More,
 }
 
-/// Whether a listing goes on.
+/// Indicates whether a listing has more pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum More {
-    /// Ask again with the last name as `after`.
+    /// Request the next page by passing the last key as `after`.
     Yes,
-    /// This was the last page.
+    /// This is the last page.
     No,
 }
 
-/// Why an attempt did not do what it should, ordered by what the caller does next.
+/// The failure of one attempt, classified by how the caller should react.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// Nothing was changed; try again after a while (503, 429, connection refused, expired credentials).
-    #[error("try again: {why}")]
+    /// A transient failure that changed nothing, such as a 503, a 429 or expired credentials. Retry with backoff.
+    #[error("transient failure: {why}")]
     Retry {
-        /// Status or cause.
+        /// The response status or the underlying error.
         why: String,
     },
-    /// No answer, or one that says nothing: a put may or may not have happened. Try again with the same bytes.
+    /// No conclusive response arrived, so a PUT may or may not have taken effect. Retry with the same bytes.
     #[error("outcome unknown: {why}")]
     Unknown {
-        /// Status or cause.
+        /// The response status or the underlying error.
         why: String,
-        /// Whether the time to wait for an answer was over.
+        /// Whether the attempt timed out.
         is_late: bool,
     },
-    /// 409: another create of this name is under way. Try again.
-    #[error("another create of this name is under way")]
+    /// Another create-only PUT of the same key is in progress (409). Retry.
+    #[error("a concurrent write to the same key is in progress")]
     Conflict,
-    /// 412: the name is taken. Read it to learn by whom.
-    #[error("the name is taken")]
+    /// A create-only PUT found that the key exists (412). Read the object to find out who wrote it.
+    #[error("object already exists")]
     Exists,
-    /// 404: no such object.
+    /// The object does not exist (404).
     #[error("no such object")]
     Missing,
-    /// The object ends before the asked range does.
-    #[error("range ends at {asked}, the object at {length:?}")]
+    /// The requested range extends beyond the end of the object.
+    #[error("requested range ends at {asked}, but the object length is {length:?}")]
     OutOfRange {
-        /// Exclusive end of the range.
+        /// The exclusive end of the requested range.
         asked: u64,
-        /// Length of the object, if the store told it.
+        /// The length of the object, if the store reported it.
         length: Option<u64>,
     },
-    /// The reply is not the answer to this request: wrong length, range or status. Try once more, then do without.
-    #[error("reply does not fit the request: {why}")]
+    /// The response has the wrong length, range or status for the request. Retry once.
+    #[error("invalid response: {why}")]
     BadReply {
-        /// What differs.
+        /// A description of the mismatch.
         why: String,
     },
-    /// 403, 400, 501: rights or settings are wrong; reported, tried again slowly.
-    #[error("refused: {why}")]
+    /// The store rejected the request because of permissions or configuration (400, 403, 501). Report it and retry only
+    /// slowly.
+    #[error("request rejected: {why}")]
     Refused {
-        /// Status and code of the store.
+        /// The status and error code from the store.
         why: String,
     },
 }
 
 impl StoreError {
-    /// Nobody waits longer than this for the answer.
+    /// Returns the error for an attempt that did not complete within `limit`.
     #[must_use]
     pub fn late(limit: Duration) -> Self {
-        Self::Unknown { why: format!("no whole answer within {limit:?}"), is_late: true }
+        Self::Unknown { why: format!("request timed out after {limit:?}"), is_late: true }
     }
 }
 
-/// A bucket. Object safe; futures stay on the caller's shard and own all they need.
+/// A client for one bucket.
 ///
-/// A dropped future leaves a request behind that may still be carried out.
+/// The returned futures own their data and stay on the caller's shard. Dropping a future does not cancel its request,
+/// which may still take effect.
 pub trait ObjectStore {
-    /// Writes one object.
+    /// Writes one object atomically.
     fn put(&self, put: Put) -> StoreFuture<()>;
 
-    /// Reads exactly the bytes `range` of one object, or fails. For no bytes nothing is asked: whoever reads all of an object may have found
-    /// an empty one.
+    /// Reads exactly the bytes in `range`. An empty range succeeds without a request, so that callers can read empty
+    /// objects in full.
     fn get(&self, key: &ObjectKey, range: Range<u64>) -> StoreFuture<Bytes>;
 
-    /// Deletes at most [`crate::limits::DELETE_KEYS_MAX`] objects, with as few requests as the store allows; missing ones count as
-    /// deleted.
+    /// Deletes up to `DELETE_KEYS_MAX` objects with as few requests as the store allows. Keys that do not exist count
+    /// as deleted.
     fn delete(&self, keys: Vec<ObjectKey>) -> StoreFuture<()>;
 
-    /// Lists names that begin with `prefix` and follow `after`, one page.
+    /// Returns one page of the keys that start with `prefix` and sort after `after`.
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing>;
 
-    /// The same bucket; what is sent through it counts for `purpose`.
+    /// Returns a client for the same bucket whose requests are attributed to `purpose`.
     fn counting(&self, purpose: Purpose) -> Rc<dyn ObjectStore>;
 
-    /// What was sent so far, for every purpose.
+    /// Returns the request counters of this client, which cover all purposes.
     fn counters(&self) -> StoreCounters;
 }

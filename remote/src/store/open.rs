@@ -1,4 +1,4 @@
-//! Any bucket by its address, for programs: from `remote.wal.storage.url` and the environment to a store, or to those of all zones.
+//! Opens object stores from their URLs and the process environment.
 
 use std::io;
 use std::time::Duration;
@@ -10,35 +10,36 @@ use super::s3::{self, S3Credentials, S3Settings};
 use crate::limits::ATTEMPT_TIMEOUT;
 use crate::url::{StorageUrl, UrlError, zones};
 
-/// A store, and where its objects lie.
+/// An open store with the properties derived from its URL.
 pub struct Opened {
-    /// The store.
+    /// The client for the bucket.
     pub store: ThreadedStore,
-    /// What all names in it begin with.
+    /// The key prefix from the URL.
     pub prefix: String,
-    /// All of it lies in one zone.
+    /// Whether the bucket is confined to one availability zone.
     pub is_zonal: bool,
 }
 
-/// Why there is no store: something to be set right by whoever starts the program.
+/// A configuration error that prevents a store from being opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The address is not understood.
+    /// The URL is invalid.
     #[error(transparent)]
     Url(#[from] UrlError),
-    /// Names are made from one prefix, whatever bucket they are in.
-    #[error("remote.wal.storage.url: names must begin with the same prefix in all buckets")]
+    /// The buckets have different key prefixes. Keys are built from a single prefix for all buckets.
+    #[error("remote.wal.storage.url: all buckets must use the same key prefix")]
     Prefixes,
-    /// A folder cannot be used, or credentials that the environment names.
+    /// The directory of a file store, or the credential configuration, is unusable.
     #[error(transparent)]
     Store(#[from] io::Error),
 }
 
-/// Opens a bucket with so many threads, and so much time for a request with its whole body; `variables` are those of the environment.
-/// Nothing is sent yet; of a folder it is seen whether it can be used.
+/// Opens the store at `url` with `threads` store threads. `variables` contains the process environment.
+///
+/// No request is sent yet, but the directory of a file store is checked.
 ///
 /// # Errors
-/// See [`OpenError`].
+/// [`OpenError::Url`] if the URL is invalid, or [`OpenError::Store`] if the store cannot be initialized.
 pub fn open(
     url: &str,
     threads: usize,
@@ -61,10 +62,10 @@ pub fn open(
     Ok(Opened { store: store?, prefix, is_zonal })
 }
 
-/// Opens each bucket that `remote.wal.storage.url` names, in the order of their numbers. Their requests are counted together.
+/// Opens all buckets listed in `remote.wal.storage.url`, in index order. The stores share their request counters.
 ///
 /// # Errors
-/// See [`OpenError`].
+/// [`OpenError::PrefixMismatch`] if the key prefixes differ, or any error of [`open`].
 pub fn open_all(urls: &str, threads: usize, variables: &[(String, String)]) -> Result<Vec<Opened>, OpenError> {
     let mut all: Vec<Opened> = Vec::new();
     for bucket in zones::split(urls)? {

@@ -1,13 +1,13 @@
-//! A listing from its first page to its last, and what is done with whole listings: what is old goes, by the store's own clock.
+//! Paginated listings, and operations on all objects under a prefix.
 //!
-//! Cost: one request for each page of at most 1000 names, none behind the last.
+//! A listing takes one request per page of up to 1,000 keys, with no extra request after the last page.
 
 use bytes::Bytes;
 
 use super::{CreateOnly, ListedObject, More, ObjectStore, Put, StoreError};
 use crate::key::ObjectKey;
 
-/// The pages of one listing.
+/// An asynchronous iterator over the pages of one listing.
 pub struct Pages<'a> {
     store: &'a dyn ObjectStore,
     prefix: &'a str,
@@ -16,16 +16,16 @@ pub struct Pages<'a> {
 }
 
 impl<'a> Pages<'a> {
-    /// Everything whose name begins with `prefix`.
+    /// Starts a listing of all keys that begin with `prefix`.
     #[must_use]
     pub fn new(store: &'a dyn ObjectStore, prefix: &'a str) -> Self {
         Self { store, prefix, after: None, is_over: false }
     }
 
-    /// The next page, never empty; `None` behind the last.
+    /// Returns the next page, which is never empty, or `None` after the last page.
     ///
     /// # Errors
-    /// The store did not answer; the same page may be asked for again.
+    /// [`StoreError`] if the request fails. Calling this method again retries the same page.
     pub async fn next(&mut self) -> Result<Option<Vec<ListedObject>>, StoreError> {
         if self.is_over {
             return Ok(None);
@@ -36,16 +36,16 @@ impl<'a> Pages<'a> {
         Ok(Some(page.objects).filter(|objects| !objects.is_empty()))
     }
 
-    /// The next page begins behind this name, which follows what was given.
+    /// Makes the next page start after `name`, which must not sort before the keys already returned.
     pub fn skip_to(&mut self, name: ObjectKey) {
         self.after = Some(name);
     }
 }
 
-/// Everything whose name begins so, in order of names.
+/// Returns all objects under `prefix`, sorted by key.
 ///
 /// # Errors
-/// The store did not answer.
+/// [`StoreError`] if a list request fails.
 pub async fn list_all(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<ListedObject>, StoreError> {
     let (mut found, mut pages) = (Vec::new(), Pages::new(store, prefix));
     while let Some(page) = pages.next().await? {
@@ -54,10 +54,10 @@ pub async fn list_all(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<Liste
     Ok(found)
 }
 
-/// Whether everything whose name begins so was written before this time (ms, the bucket's clock).
+/// Returns whether all objects under `prefix` were written before `than_ms`, according to the bucket's clock.
 ///
 /// # Errors
-/// The store did not answer.
+/// [`StoreError`] if a list request fails.
 pub async fn is_older(store: &dyn ObjectStore, prefix: &str, than_ms: i64) -> Result<bool, StoreError> {
     let mut pages = Pages::new(store, prefix);
     while let Some(page) = pages.next().await? {
@@ -68,11 +68,13 @@ pub async fn is_older(store: &dyn ObjectStore, prefix: &str, than_ms: i64) -> Re
     Ok(true)
 }
 
-/// What time it is for the store (ms): when an object was written that is put under this name for it, and deleted. What is older by that is older
-/// indeed, whatever clocks of machines say.
+/// Returns the current time of the store's clock in milliseconds, by writing, listing and deleting a small object
+/// called `name`.
+///
+/// Object ages computed from this time do not depend on the clocks of the brokers.
 ///
 /// # Errors
-/// The store did not answer, or somebody else deletes such names.
+/// [`StoreError`] if a request fails, or if another client deletes the object before it is listed.
 pub async fn clock_ms(store: &dyn ObjectStore, name: ObjectKey) -> Result<i64, StoreError> {
     let parts = vec![Bytes::from_static(b"now")];
     store.put(Put { key: name.clone(), parts, create_only: CreateOnly::No }).await?;
@@ -81,10 +83,10 @@ pub async fn clock_ms(store: &dyn ObjectStore, name: ObjectKey) -> Result<i64, S
     listed.objects.first().map(|object| object.modified_ms).ok_or(StoreError::Missing)
 }
 
-/// Deletes everything whose name begins so. Gives how many objects.
+/// Deletes all objects under `prefix` and returns their number.
 ///
 /// # Errors
-/// The store did not answer; some may be gone.
+/// [`StoreError`] if a request fails. Some objects may already have been deleted.
 pub async fn delete_all(store: &dyn ObjectStore, prefix: &str) -> Result<usize, StoreError> {
     let (mut deleted, mut pages) = (0, Pages::new(store, prefix));
     while let Some(page) = pages.next().await? {
@@ -105,7 +107,7 @@ mod tests {
     use crate::store::{SimulatedBucket, Verb};
 
     #[test]
-    fn whole_listings_take_a_request_for_each_page() {
+    fn full_listing_takes_one_request_per_page() {
         let (bucket, world) = (SimulatedBucket::new(1), World::new(1));
         let machine = world.machine("one");
         let work = async move {
@@ -124,21 +126,21 @@ mod tests {
             let before = lists();
             assert_eq!(delete_all(&store, "a/").await, Ok(2000));
             assert_eq!(lists(), before + 2);
-            assert_eq!(list_all(&store, "").await.expect("listed").len(), 1, "names that begin otherwise stay");
+            assert_eq!(list_all(&store, "").await.expect("listed").len(), 1, "keys outside the prefix must remain");
             let mut none = Pages::new(&store, "a/");
             assert_eq!((none.next().await, none.next().await), (Ok(None), Ok(None)));
         };
-        world.block_on(&machine, Duration::from_secs(600), work).expect("it ends");
+        world.block_on(&machine, Duration::from_secs(600), work).expect("the test completes");
     }
 
     #[test]
-    fn a_store_says_what_time_it_is_and_keeps_nothing_of_that() {
+    fn reads_store_clock_without_leaving_an_object() {
         let (bucket, world) = (SimulatedBucket::new(1), World::new(1));
         let machine = world.machine("one");
         machine.clock().jump_ms(3_600_000);
         let work = async move {
             let store = bucket.client("one");
-            let clock = async || clock_ms(&store, ObjectKey::new("a/now")).await.expect("it answers");
+            let clock = async || clock_ms(&store, ObjectKey::new("a/now")).await.expect("the store is available");
             let before = clock().await;
             bucket.overwrite(&ObjectKey::new("a/0"), Bytes::new());
             sleep(Duration::from_secs(60)).await;
@@ -146,6 +148,6 @@ mod tests {
             let written = store.list("a/", None).await.expect("listed").objects;
             assert!(written.len() == 1 && (0..100).contains(&(written[0].modified_ms - before)), "{written:?}");
         };
-        world.block_on(&machine, Duration::from_secs(600), work).expect("it ends");
+        world.block_on(&machine, Duration::from_secs(600), work).expect("the test completes");
     }
 }

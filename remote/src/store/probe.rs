@@ -1,8 +1,10 @@
-//! Asks a bucket at start whether it does what the log needs, and how fast.
+//! Checks at startup that a bucket supports the operations that the remote WAL needs, and measures its latency.
 //!
-//! Path: broker start → here → one line per thing that the store cannot do, with the remedy. A store that ignores create-only, or
-//! decides it in two steps, would let two writers share a name, so it is found here and not in a race.
-//! Cost: four puts, four gets, one list, one delete, of objects below 200 bytes.
+//! Each missing capability is reported with advice for the operator. In particular, a store that ignores create-only
+//! writes or does not apply them atomically would let two writers use the same key, which must be detected before a
+//! real race occurs.
+//!
+//! A probe takes four PUTs, four GETs, one LIST and one DELETE, on objects smaller than 200 bytes.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -14,91 +16,91 @@ use sakia_io::now;
 use super::{CreateOnly, ObjectStore, Put, StoreError, StoreFuture};
 use crate::key::ObjectKey;
 
-/// The part that is read of an object, besides the whole of it.
+/// The byte range used to test range reads.
 const PART: std::ops::Range<u64> = 7..19;
 
-/// Round trips of one small object.
+/// The measured request latencies for one small object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RoundTrips {
-    /// Create.
+    /// The latency of a create-only PUT.
     pub put: Duration,
-    /// Read.
+    /// The latency of a GET.
     pub get: Duration,
 }
 
-/// What was found out about a bucket.
+/// The result of a completed probe.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Probed {
-    /// How fast it is.
+    /// The measured latencies.
     pub trips: RoundTrips,
-    /// What it cannot do.
+    /// The capabilities that the store does not provide.
     pub lacks: Vec<Lack>,
 }
 
-/// Something that a store cannot do, and what to do about it.
+/// A required capability that a store does not provide. The message includes advice for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Lack {
-    /// It replaced an object that it was told to create.
+    /// A create-only PUT overwrote an existing object.
     #[error(
-        "the store replaces an object that it is told to create: two processes with one node.id could write under one name; use a \
-         store with conditional writes (If-None-Match)"
+        "the store overwrites existing objects on create-only writes, so two processes with the same node.id \
+             could write to the same key; use a store that supports conditional writes (If-None-Match)"
     )]
     CreateOnly,
-    /// Of two creates of one name under way together not exactly one was told that it made the object.
+    /// Two concurrent create-only PUTs of the same key did not have exactly one winner.
     #[error(
-        "the store lets {winners} of two writers that race create one object: two processes with one node.id could write under one \
-         name; use a store whose conditional writes are atomic"
+        "the store accepted {winners} of two concurrent create-only writes to one key, so two processes with \
+             the same node.id could write to the same key; use a store with atomic conditional writes"
     )]
     AtomicCreate {
-        /// How many were told so.
+        /// The number of PUTs that succeeded or took effect.
         winners: usize,
     },
-    /// The whole object came back otherwise than it was written.
-    #[error("the store gave back other bytes than were written; nothing can be read from it, use another store")]
+    /// A GET returned different bytes than were written.
+    #[error("the store returned different bytes than were written; use a different store")]
     SameBytes,
-    /// A part of an object was not given.
+    /// A range GET did not return the requested bytes.
     #[error(
-        "the store does not give a part of an object ({why}): followers take record bytes from their leader instead; use a store \
-         with range reads, or a proxy that lets the Range header pass"
+        "the store does not support range reads ({why}), so followers will fetch records directly from the \
+             leader; use a store that supports them, or a proxy that forwards the Range header"
     )]
     RangeGet {
-        /// What came instead.
+        /// The error or the unexpected response.
         why: String,
     },
-    /// Names are not listed, or not at once.
+    /// A listing failed or did not include a newly written object.
     #[error(
-        "the store does not list what was just written ({why}): objects of earlier runs stay, and a leader that lost records does not \
-         find them; give the right to list the bucket"
+        "the store does not list newly written objects ({why}), so objects of earlier broker epochs will not \
+             be deleted and a leader cannot recover lost records; grant permission to list the bucket"
     )]
     List {
-        /// What came instead.
+        /// The error or the unexpected response.
         why: String,
     },
-    /// Objects are not deleted.
+    /// A delete request failed or had no effect.
     #[error(
-        "the store does not delete ({why}): objects stay and are billed for ever; give the right to delete, or let the bucket expire \
-         objects by age"
+        "the store does not delete objects ({why}), so storage costs will grow without bound; grant \
+             permission to delete, or configure a lifecycle rule that expires objects"
     )]
     Delete {
-        /// What came instead.
+        /// The error or the unexpected response.
         why: String,
     },
 }
 
-/// Why nothing can be said about a bucket.
+/// A request failure that prevented the probe from completing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{step}: {error}")]
 pub struct ProbeError {
-    /// Which request.
+    /// The step of the probe that failed.
     pub step: &'static str,
-    /// What came back.
+    /// The error of that request.
     pub error: StoreError,
 }
 
-/// Probes with objects whose names begin with `key` and are not in use. They are deleted at the end.
+/// Probes the store with temporary objects under the unused prefix `key`, and deletes them afterwards.
 ///
 /// # Errors
-/// The store cannot be reached, cannot be written, or stopped answering midway; may pass.
+/// [`ProbeError`] if the store is unreachable, is not writable or fails during the probe. The failure may be transient.
 pub async fn probe(store: &dyn ObjectStore, key: &ObjectKey) -> Result<Probed, ProbeError> {
     let name = |part: &str| ObjectKey::new(&format!("{key}/{part}"));
     let (alone, raced) = (name("alone"), name("raced"));
@@ -137,7 +139,8 @@ fn length(bytes: &Bytes) -> u64 {
     u64::try_from(bytes.len()).expect("usize fits u64")
 }
 
-/// What an error says about the store; `Err`: nothing, it may pass.
+/// Returns the message of a permanent error, which indicates a missing capability. A transient error fails the probe
+/// instead.
 fn lasting(step: &'static str, error: StoreError) -> Result<String, ProbeError> {
     match error {
         StoreError::Retry { .. } | StoreError::Unknown { .. } | StoreError::Conflict => Err(ProbeError { step, error }),
@@ -149,12 +152,14 @@ async fn part_of(store: &dyn ObjectStore, key: &ObjectKey, body: &Bytes) -> Resu
     let place = |at: u64| usize::try_from(at).expect("a small constant");
     match store.get(key, PART).await {
         Ok(part) if part == body[place(PART.start)..place(PART.end)] => Ok(None),
-        Ok(part) => Ok(Some(Lack::RangeGet { why: format!("{} bytes that are not the part", part.len()) })),
-        Err(error) => Ok(Some(Lack::RangeGet { why: lasting("get of a part", error)? })),
+        Ok(part) => {
+            Ok(Some(Lack::RangeGet { why: format!("received {} bytes that do not match the range", part.len()) }))
+        }
+        Err(error) => Ok(Some(Lack::RangeGet { why: lasting("range get", error)? })),
     }
 }
 
-/// Two creates of one name, both under way before either is answered.
+/// Tests atomicity with two concurrent create-only PUTs of the same key.
 async fn race(store: &dyn ObjectStore, key: &ObjectKey) -> Result<Option<Lack>, ProbeError> {
     let bodies =
         [Bytes::from_static(b"sakia bucket probe, racer 0"), Bytes::from_static(b"sakia bucket probe, racer 1")];
@@ -164,12 +169,12 @@ async fn race(store: &dyn ObjectStore, key: &ObjectKey) -> Result<Option<Lack>, 
         match outcome {
             Ok(()) => winners.push(body),
             Err(StoreError::Exists | StoreError::Conflict) => {}
-            Err(error) => return Err(ProbeError { step: "put in a race", error }),
+            Err(error) => return Err(ProbeError { step: "concurrent put", error }),
         }
     }
     let [winner] = &winners[..] else { return Ok(Some(Lack::AtomicCreate { winners: winners.len() })) };
-    let stands = store.get(key, 0..length(winner)).await.map_err(failed("get after a race"))?;
-    // The loser was told so, and wrote all the same.
+    let stands = store.get(key, 0..length(winner)).await.map_err(failed("get after concurrent put"))?;
+    // If the bytes differ, the losing PUT took effect although it reported failure.
     Ok((stands != winner).then_some(Lack::AtomicCreate { winners: 2 }))
 }
 
@@ -186,13 +191,13 @@ async fn both<T>(mut futures: [StoreFuture<T>; 2]) -> [Result<T, StoreError>; 2]
         if outcomes.iter().all(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    outcomes.map(|outcome| outcome.expect("both have ended"))
+    outcomes.map(|outcome| outcome.expect("both futures have completed"))
 }
 
 async fn list(store: &dyn ObjectStore, key: &ObjectKey, written: &ObjectKey) -> Result<Option<Lack>, ProbeError> {
     match store.list(&format!("{key}/"), None).await {
         Ok(page) if page.objects.iter().any(|object| object.key == *written) => Ok(None),
-        Ok(page) => Ok(Some(Lack::List { why: format!("{} names, not this one", page.objects.len()) })),
+        Ok(page) => Ok(Some(Lack::List { why: format!("listed {} keys without the new one", page.objects.len()) })),
         Err(error) => Ok(Some(Lack::List { why: lasting("list", error)? })),
     }
 }
@@ -204,7 +209,7 @@ async fn delete(store: &dyn ObjectStore, keys: Vec<ObjectKey>) -> Result<Option<
     }
     match store.get(&first, 0..1).await {
         Err(StoreError::Missing) => Ok(None),
-        Ok(_) => Ok(Some(Lack::Delete { why: "the object is still there".to_owned() })),
+        Ok(_) => Ok(Some(Lack::Delete { why: "the object still exists".to_owned() })),
         Err(error) => Err(ProbeError { step: "get after delete", error }),
     }
 }

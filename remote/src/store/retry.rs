@@ -1,22 +1,22 @@
-//! When to try an attempt again. Pure: time and chance are handed in.
+//! The retry policy for object store requests: exponential backoff with full jitter.
 //!
-//! Path: a store's error → here → [`super::settled`] or a reader waits or gives up.
-//! Invariant: a retry never begins after the deadline, and attempts are bounded.
+//! The number of attempts is bounded, and no retry starts after the deadline. The caller supplies the time and the
+//! randomness.
 
 use std::time::Duration;
 
 use super::StoreError;
 
-/// How patient a caller is.
+/// The limits and backoff for retrying one request.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryPolicy {
-    /// Attempts in all.
+    /// The maximum number of attempts, including the first.
     pub attempts_max: u32,
-    /// Longest wait before the first retry; doubles with each.
+    /// The maximum backoff before the first retry. It doubles with each further retry.
     pub backoff_first: Duration,
-    /// Bound of the doubling.
+    /// The upper limit of the backoff.
     pub backoff_max: Duration,
-    /// No retry begins later than this after the first attempt.
+    /// The time after the first attempt beyond which no retry starts.
     pub deadline: Duration,
 }
 
@@ -31,16 +31,16 @@ impl Default for RetryPolicy {
     }
 }
 
-/// What to do after a failed attempt.
+/// The action to take after a failed attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Decision {
-    /// Try again after so long.
+    /// Retry after this delay.
     After(Duration),
-    /// Hand the error to the caller.
+    /// Stop retrying and return the error to the caller.
     GiveUp,
 }
 
-/// The retries of one request.
+/// The retry state of one request.
 #[derive(Clone, Debug)]
 pub struct Retries {
     policy: RetryPolicy,
@@ -50,15 +50,20 @@ pub struct Retries {
 }
 
 impl Retries {
-    /// A request whose first attempt begins at `started`.
+    /// Creates the state for a request whose first attempt starts at `started`.
+    ///
+    /// # Panics
+    /// If the policy allows no attempts.
     #[must_use]
     pub fn new(policy: RetryPolicy, started: Duration) -> Self {
-        assert!(policy.attempts_max > 0, "there is a first attempt");
+        assert!(policy.attempts_max > 0, "the policy must allow at least one attempt");
         Self { policy, started, failed: 0, bad_replies: 0 }
     }
 
-    /// Decides after an attempt failed with `error`; `random` draws the jitter (all of the wait is jitter, so that
-    /// clients that failed together do not come back together).
+    /// Records a failed attempt and decides whether to retry.
+    ///
+    /// `random` selects a delay between zero and the current backoff, so that clients that failed together do not retry
+    /// together.
     pub fn decide(&mut self, error: &StoreError, now: Duration, random: u64) -> Decision {
         self.failed += 1;
         let again = match error {
@@ -88,7 +93,7 @@ impl Retries {
         Duration::from_nanos(random % (nanos + 1))
     }
 
-    /// Attempts that failed so far.
+    /// Returns the number of failed attempts so far.
     #[must_use]
     pub fn failed(&self) -> u32 {
         self.failed
@@ -111,10 +116,10 @@ mod tests {
     };
 
     #[test]
-    fn the_longest_wait_doubles_up_to_its_bound_and_attempts_end() {
+    fn backoff_doubles_up_to_maximum_until_attempts_are_exhausted() {
         let mut retries = Retries::new(POLICY, Duration::ZERO);
         let mut longest = Vec::new();
-        // This value leaves the remainder 0 nowhere: the wait is what the range allows at most.
+        // The random values include the upper bound of each backoff, so the longest delay observed equals that bound.
         for _ in 0..4 {
             let mut wait = Duration::ZERO;
             for random in [u64::MAX, 9_999_999, 10_000_000, 20_000_000, 35_000_000, 1] {
@@ -141,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_is_retried_and_a_certain_answer_is_not() {
+    fn retries_conflicts_and_timeouts_but_not_definite_errors() {
         let first = |error: StoreError| Retries::new(POLICY, Duration::ZERO).decide(&error, Duration::ZERO, 0);
         assert_eq!(first(StoreError::Conflict), Decision::After(Duration::ZERO));
         assert_eq!(first(StoreError::late(Duration::ZERO)), Decision::After(Duration::ZERO));
@@ -151,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_that_does_not_fit_is_retried_once() {
+    fn retries_invalid_response_once() {
         let mut retries = Retries::new(POLICY, Duration::ZERO);
         let bad = StoreError::BadReply { why: "short".to_owned() };
         assert_eq!(retries.decide(&bad, Duration::ZERO, 0), Decision::After(Duration::ZERO));

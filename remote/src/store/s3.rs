@@ -1,7 +1,7 @@
-//! S3 and what speaks its protocol, behind store threads: settings and credentials.
+//! An object store for Amazon S3, S3 Express One Zone and S3-compatible services.
 //!
-//! Path: [`open`] → store threads → `client` (AWS SDK), whose bodies are lent ranges (`body`). Buckets of S3 Express are listed by `directory`;
-//! the SDK begins and renews the sessions that they want. `identity` finds keys where none were given.
+//! Requests run on store threads and use the AWS SDK, which also creates and refreshes the sessions that S3 Express
+//! requires. If no static credentials are configured, they are loaded from the SDK's default provider chain.
 
 mod body;
 mod client;
@@ -16,19 +16,19 @@ use super::threads::ThreadedStore;
 use crate::limits::{ATTEMPT_TIMEOUT, CONNECTION_IDLE_MAX};
 use crate::url::S3Url;
 
-/// Keys to sign with.
+/// Static AWS credentials for signing requests.
 #[derive(Clone, PartialEq, Eq)]
 pub struct S3Credentials {
-    /// `AWS_ACCESS_KEY_ID`.
+    /// The access key ID (`AWS_ACCESS_KEY_ID`).
     pub access_key: String,
-    /// `AWS_SECRET_ACCESS_KEY`.
+    /// The secret access key (`AWS_SECRET_ACCESS_KEY`).
     pub secret_key: String,
-    /// `AWS_SESSION_TOKEN`.
+    /// The session token of temporary credentials (`AWS_SESSION_TOKEN`).
     pub session_token: Option<String>,
 }
 
 impl S3Credentials {
-    /// From the usual variables; `variable` reads one. `None` if a key is missing or empty.
+    /// Reads the standard AWS environment variables through `variable`. Returns `None` if either key is unset or empty.
     #[must_use]
     pub fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Option<Self> {
         let present = |name| variable(name).filter(|value| !value.is_empty());
@@ -42,29 +42,29 @@ impl S3Credentials {
 
 impl fmt::Debug for S3Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "S3Credentials({}, secret not shown)", self.access_key)
+        write!(f, "S3Credentials({}, secret redacted)", self.access_key)
     }
 }
 
-/// How to reach a bucket.
+/// Connection settings for an S3 bucket.
 #[derive(Clone, Debug)]
 pub struct S3Settings {
-    /// Where.
+    /// The bucket, its endpoint and the request options.
     pub url: S3Url,
-    /// As whom; `None`: as whoever the AWS SDK finds.
+    /// Static credentials, or `None` to use the SDK's default provider chain.
     pub credentials: Option<S3Credentials>,
-    /// `remote.wal.store.threads`, at least 1.
+    /// The number of store threads (`remote.wal.store.threads`), at least 1.
     pub threads: usize,
-    /// For a new connection.
+    /// The timeout for establishing a connection.
     pub connect_timeout: Duration,
-    /// For one attempt with its whole body.
+    /// The timeout for one attempt, including its body.
     pub attempt_timeout: Duration,
-    /// After which an unused connection is closed.
+    /// How long an idle connection is kept open.
     pub idle_timeout: Duration,
 }
 
 impl S3Settings {
-    /// One thread, 1 s to connect, 4 s per attempt, connections idle for at most 15 s.
+    /// Returns the defaults: one thread, a 1 s connect timeout, a 4 s attempt timeout and a 15 s idle timeout.
     #[must_use]
     pub fn new(url: S3Url, credentials: impl Into<Option<S3Credentials>>) -> Self {
         Self {
@@ -78,7 +78,10 @@ impl S3Settings {
     }
 }
 
-/// Starts the store threads of a bucket. Nothing is sent yet.
+/// Starts the store threads for an S3 bucket. No request is sent yet.
+///
+/// # Errors
+/// If a store thread or its runtime cannot be started.
 pub fn open(settings: &S3Settings) -> io::Result<ThreadedStore> {
     ThreadedStore::start(settings.threads, |counters| Ok(S3Client::new(settings, counters)))
 }

@@ -1,9 +1,10 @@
-//! One create-only put, taken to an end that is known.
+//! Uploads a WAL object with a create-only PUT, retrying until the outcome is known (R13).
 //!
-//! Path: combiner → here → one or more attempts of [`super::ObjectStore::put`], each with the same bytes, each perhaps sent twice.
-//! Rule: R13. 409 and unknown outcomes are tried again; on 412 the head that stands there is read: our own object id
-//! and length means that an earlier attempt of ours arrived, anything else that another writer holds the stream.
-//! A dropped future leaves the outcome unknown: the object may appear later.
+//! Every attempt sends the same bytes and may be hedged. Conflicts (409) and unknown outcomes are retried. If the key
+//! already exists (412), the stored head is read back. An identical head means that an earlier attempt succeeded, and
+//! anything else means that another writer has fenced the stream.
+//!
+//! If the future is dropped, the outcome is unknown and the object may still appear later.
 
 use std::cell::RefCell;
 
@@ -18,44 +19,45 @@ use crate::frozen::FrozenObject;
 use crate::object::{ObjectId, read_head};
 use crate::seal::SEAL_LENGTH;
 
-/// The object stands in the bucket, once.
+/// How a successful upload was confirmed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Settled {
-    /// An attempt said so.
+    /// A PUT returned success.
     Created,
-    /// An attempt whose answer was lost had created it.
+    /// The object already existed, created by an earlier or hedged attempt of this upload.
     FoundOwn,
 }
 
-/// The object does not stand, or it is not known.
+/// The reason why an upload failed or could not be confirmed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unsettled {
-    /// Another object has the name: this stream is over, the broker registers anew.
-    #[error("name {key} is taken by another writer: {found}")]
+    /// Another writer holds the key. The stream has ended and the broker must register again.
+    #[error("fenced: key {key} already contains {found}")]
     Fenced {
-        /// The name.
+        /// The key of the object.
         key: String,
-        /// What stands there.
+        /// What the other writer stored under the key.
         found: Found,
     },
-    /// Not within the policy. Whether the object stands is not known; its name is never used for other bytes.
-    #[error("no certain outcome after {attempts} attempts: {last}")]
+    /// The retry policy was exhausted. The object may or may not exist, so its key must never be reused for different
+    /// bytes.
+    #[error("upload outcome is unknown after {attempts} attempts: {last}")]
     GaveUp {
-        /// Puts and reads that failed.
+        /// The number of failed attempts.
         attempts: u32,
-        /// The last failure.
+        /// The error of the last attempt.
         last: StoreError,
     },
 }
 
-/// What stands under a name that we wanted.
+/// The object that another writer has stored under the key of an upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
-    /// An object of ours by layout, with another identity.
+    /// A valid WAL object with a different object ID.
     Object(ObjectId),
-    /// The seal of a successor, who leads what we led.
+    /// A seal written by the broker that has taken over leadership.
     Seal,
-    /// Something else.
+    /// Data that is neither a WAL object nor a seal.
     Foreign,
 }
 
@@ -63,28 +65,32 @@ impl std::fmt::Display for Found {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Object(id) => write!(f, "object {id}"),
-            Self::Seal => f.write_str("the seal of a successor"),
-            Self::Foreign => f.write_str("no object of ours"),
+            Self::Seal => f.write_str("a seal written by a new leader"),
+            Self::Foreign => f.write_str("an unrecognized object"),
         }
     }
 }
 
-/// Why an object is put once more.
+/// The reason for an additional PUT of the same object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Again {
-    /// Its answer took long.
+    /// The previous attempt is slow.
     Hedged,
-    /// It failed.
+    /// The previous attempt failed.
     Retried,
 }
 
-/// Whoever has the name, it is decided: what stands there tells, whatever the other attempt would answer.
+/// An existing key decides the upload, because reading the object reveals its owner regardless of the other attempt's
+/// result.
 fn is_taken(error: &StoreError) -> bool {
     *error == StoreError::Exists
 }
 
-/// Puts `object` until it is known to stand, a stranger holds its name, or the policy ends. `note_again` is told of each put beyond
-/// the first.
+/// Uploads `object`, retrying according to `policy`. Calls `on_resend` for every PUT after the first.
+///
+/// # Errors
+/// [`PutError::Fenced`] if another writer holds the key, or [`PutError::RetriesExhausted`] if the outcome is still
+/// unknown when the policy allows no more retries.
 pub async fn put_settled(
     store: &dyn ObjectStore,
     object: &FrozenObject,
@@ -129,26 +135,29 @@ enum Owner {
     Other(Found),
 }
 
-/// Reads the head that stands under the object's name. `Err`: not known, try again.
+/// Reads the head stored under the object's key to determine who wrote it. An error means that the owner is still
+/// unknown.
 async fn whose(store: &dyn ObjectStore, object: &FrozenObject) -> Result<Owner, StoreError> {
     let read = || store.get(object.key(), 0..u64::from(object.reference().head_length()));
     let found = match read().await {
-        // A bit may have turned on its way, and a stream is not given up for that.
+        // Read once more, so that corruption in transit does not end the stream.
         Ok(bytes) if read_head(&bytes).is_err() => read().await,
         found => found,
     };
     match found {
-        // The head holds the random id and the object's length, and every byte of it was ours to choose.
+        // The head contains the random object ID and the length, so an identical head identifies our object.
         Ok(bytes) if bytes == *object.head() => Ok(Owner::Own),
         Ok(bytes) => {
             let found = read_head(&bytes).map_or(Found::Foreign, |head| Found::Object(head.object_id()));
             Ok(Owner::Other(found))
         }
-        // Shorter than our head: certainly not ours.
+        // The stored object is shorter than our head, so it cannot be ours.
         Err(StoreError::OutOfRange { length: Some(SEAL_LENGTH), .. }) => Ok(Owner::Other(Found::Seal)),
         Err(StoreError::OutOfRange { .. }) => Ok(Owner::Other(Found::Foreign)),
-        // Deleted between put and get, by age or by hand: the next put creates it.
-        Err(StoreError::Missing) => Err(StoreError::Retry { why: "object vanished after 412".to_owned() }),
+        // The object was deleted between the PUT and the GET. The next PUT will create it.
+        Err(StoreError::Missing) => {
+            Err(StoreError::Retry { why: "object was deleted after a 412 response".to_owned() })
+        }
         Err(error) => Err(error),
     }
 }

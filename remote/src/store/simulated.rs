@@ -1,9 +1,10 @@
-//! A bucket in memory, shared by all machines of a simulated world.
+//! An in-memory object store that is shared by all machines of a simulation.
 //!
-//! Path: takes the place of `s3` under a seed: create-only is atomic, latencies are drawn from the bucket's own seed,
-//! faults are switched on by the test, and a ledger counts what was answered.
-//! Invariant: an attempt changes the bucket at one moment, halfway through its latency; one cut off before it changes
-//! nothing, one cut off after it has happened. That is also what a dropped future leaves behind.
+//! Create-only writes are atomic, latencies are derived from the bucket's seed, tests inject faults, and a ledger
+//! counts the requests that the bucket has processed.
+//!
+//! Each attempt takes effect atomically halfway through its latency. A future that is dropped before that point changes
+//! nothing, and one that is dropped afterwards has taken effect.
 
 mod bucket;
 
@@ -26,14 +27,14 @@ use super::{
 use crate::key::ObjectKey;
 use crate::limits::DELETE_KEYS_MAX;
 
-/// Time from request to answer; each attempt takes between 0.8 and 1.6 times as long.
+/// The base request latencies. Each attempt takes between 0.8 and 1.6 times its base latency.
 #[derive(Clone, Copy, Debug)]
 pub struct Latency {
-    /// Of a put.
+    /// The base latency of a PUT.
     pub put: Duration,
-    /// Of everything else.
+    /// The base latency of all other requests.
     pub get: Duration,
-    /// After which a client gives up an attempt that gets no answer.
+    /// How long a client waits for a response before the attempt times out.
     pub attempt_timeout: Duration,
 }
 
@@ -43,57 +44,59 @@ impl Default for Latency {
     }
 }
 
-/// Reachability of a whole bucket.
+/// The availability of the bucket to all clients.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Reach {
-    /// Answers.
+    /// The bucket serves requests.
     #[default]
     Up,
-    /// Nobody gets an answer; attempts end by their timeout and change nothing.
+    /// The bucket does not respond. Attempts time out and have no effect.
     Down,
-    /// Nobody has a right to anything: attempts are answered with 403 and change nothing.
+    /// The bucket rejects every request with a 403.
     Denied,
 }
 
-/// What goes wrong, as a test switches it.
+/// The faults that a test can inject.
 #[derive(Clone, Default, Debug)]
 pub struct Faults {
-    /// For everyone.
+    /// The availability of the bucket to all clients.
     pub reach: Reach,
-    /// Names of clients that get no answer.
+    /// The names of the clients that cannot reach the bucket.
     pub cut_clients: BTreeSet<String>,
-    /// Objects that are answered with 404 though they exist.
+    /// The objects for which a GET returns 404 although they exist.
     pub hidden: BTreeSet<ObjectKey>,
-    /// Of 1000 attempts, so many are answered with 503 and change nothing.
+    /// The rate of attempts that fail with a 503 and have no effect, per 1,000.
     pub slow_downs_per_mille: u32,
-    /// Of 1000 puts, so many happen without an answer.
+    /// The rate of PUTs that take effect but lose their response, per 1,000.
     pub lost_put_replies_per_mille: u32,
-    /// The next so many puts happen without an answer.
+    /// The number of upcoming PUTs that take effect but lose their response.
     pub next_lost_put_replies: u32,
-    /// The next so many create-only puts are answered with 409 and change nothing.
+    /// The number of upcoming create-only PUTs that fail with a 409 and have no effect.
     pub next_conflicts: u32,
-    /// Of 1000 gets, so many come back one byte short, as from a torn connection.
+    /// The rate of GETs whose response is truncated by one byte, per 1,000.
     pub short_gets_per_mille: u32,
-    /// Of 1000 gets, so many come back with one bit turned; the object stays as it is.
+    /// The rate of GETs whose response has one flipped bit, per 1,000. The stored object is not modified.
     pub turned_gets_per_mille: u32,
-    /// Of 1000 attempts, so many take a second longer than the others.
+    /// The rate of attempts that take an extra second, per 1,000.
     pub stalls_per_mille: u32,
-    /// Added to every latency.
+    /// Extra latency for every attempt.
     pub slow: Duration,
-    /// Added where a client has no connection any more, because it asked for nothing for [`crate::limits::CONNECTION_IDLE_MAX`].
+    /// Extra latency for connecting, paid by a client's first request and after it has been idle for
+    /// `CONNECTION_IDLE_MAX`.
     pub connecting: Duration,
 }
 
-/// Requests of one client and verb so far.
+/// The request counts for one client and request type.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Requests {
-    /// Those that the client has begun.
+    /// The number of requests that the client has started.
     pub sent: u64,
-    /// Those that the bucket has decided, but for 503 and a lack of rights; their answers may still be on the way.
+    /// The number of requests that the bucket has executed, excluding injected 503s and 403s. Their responses may still
+    /// be in flight.
     pub carried_out: u64,
 }
 
-/// The bucket. Clones share it.
+/// A simulated bucket. Clones share the same state.
 #[derive(Clone)]
 pub struct SimulatedBucket {
     state: Arc<Mutex<State>>,
@@ -101,86 +104,87 @@ pub struct SimulatedBucket {
 }
 
 impl SimulatedBucket {
-    /// An empty bucket whose chance is drawn from `seed`.
+    /// Creates an empty bucket with default latencies. `seed` determines all of its random behaviour.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self::with_latency(seed, Latency::default())
     }
 
-    /// An empty bucket with other latencies.
+    /// Creates an empty bucket with the given latencies.
     #[must_use]
     pub fn with_latency(seed: u64, latency: Latency) -> Self {
         Self { state: Arc::new(Mutex::new(State::new(seed, latency))), ledger: StoreCounters::default() }
     }
 
-    /// A client; its name is what [`Faults::cut_clients`] refers to.
+    /// Creates a client. [`Faults::partitioned_clients`] refers to it by `name`.
     #[must_use]
     pub fn client(&self, name: &str) -> SimulatedStore {
         SimulatedStore { bucket: self.clone(), name: Arc::from(name), counters: StoreCounters::default() }
     }
 
-    /// Switches faults.
+    /// Modifies the injected faults.
     pub fn change_faults(&self, change: impl FnOnce(&mut Faults)) {
         change(&mut self.lock().faults);
     }
 
-    /// Every request answered, by verb and status class, and object bytes in (`sent`) and out (`received`).
+    /// Returns the bucket's own counts of the requests that it has processed. `sent_bytes` are uploads and
+    /// `received_bytes` are downloads.
     #[must_use]
     pub fn ledger(&self) -> StoreCounts {
         self.ledger.counts()
     }
 
-    /// How many puts of a client were under way together at most, since this was asked last.
+    /// Returns the client's peak number of concurrent PUTs since the previous call.
     pub fn puts_at_once(&self, client: &str) -> usize {
         self.lock().clients.get_mut(client).map_or(0, bucket::Client::take_puts_max)
     }
 
-    /// What a client has asked for so far.
+    /// Returns the client's request counts for `verb`.
     #[must_use]
     pub fn requests(&self, client: &str, verb: Verb) -> Requests {
         self.lock().clients.get(client).map_or_else(Requests::default, |client| client.requests(verb))
     }
 
-    /// Names of all objects, in order.
+    /// Returns the keys of all objects in sorted order.
     #[must_use]
     pub fn keys(&self) -> Vec<ObjectKey> {
         self.lock().objects.keys().cloned().collect()
     }
 
-    /// An object's bytes.
+    /// Returns the contents of an object without simulating a request.
     #[must_use]
     pub fn object(&self, key: &ObjectKey) -> Option<Bytes> {
         self.lock().objects.get(key).map(|object| object.bytes.clone())
     }
 
-    /// Replaces an object behind everyone's back: damage, or a stranger's object.
+    /// Writes an object without simulating a request, to inject corruption or another writer's object.
     pub fn overwrite(&self, key: &ObjectKey, bytes: Bytes) {
         let modified_ms = clock_ms();
         self.lock().objects.insert(key.clone(), bucket::Object { bytes, modified_ms });
     }
 
-    /// Lets time pass for the bucket alone: everything in it was written so much earlier.
+    /// Makes all objects older by `by`, without advancing the simulation's clock.
     pub fn age(&self, by: Duration) {
-        let by_ms = i64::try_from(by.as_millis()).expect("a time that may pass");
+        let by_ms = i64::try_from(by.as_millis()).expect("the duration fits in i64 milliseconds");
         self.lock().objects.values_mut().for_each(|object| object.modified_ms -= by_ms);
     }
 
-    /// Removes an object behind everyone's back.
+    /// Removes an object without simulating a request.
     pub fn remove(&self, key: &ObjectKey) {
         self.lock().objects.remove(key);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder of this lock panics")
+        self.state.lock().expect("the lock is not poisoned")
     }
 }
 
-/// The bucket's own clock, which is right: whatever is done to those of machines, it knows nothing of it.
+/// Returns the time of the bucket's clock, which is not affected by clock faults injected into machines.
 fn clock_ms() -> i64 {
     WALL_CLOCK_START_MS + i64::try_from(now().as_duration().as_millis()).expect("simulated times are short")
 }
 
-/// One client of a simulated bucket.
+/// One client of a [`SimulatedBucket`].
 #[derive(Clone)]
 pub struct SimulatedStore {
     bucket: SimulatedBucket,
@@ -189,13 +193,13 @@ pub struct SimulatedStore {
 }
 
 impl SimulatedStore {
-    /// The same client; its requests count with those of another one from now on.
+    /// Makes this client share the request counters of `other`.
     #[must_use]
     pub fn counting_with(self, other: &Self) -> Self {
         Self { counters: other.counters.clone(), ..self }
     }
 
-    /// One attempt: `apply` changes the bucket at one moment and says what is answered.
+    /// Simulates one attempt. `apply` executes the request atomically and produces its result.
     async fn attempt<T>(
         self,
         verb: Verb,
@@ -225,7 +229,7 @@ impl SimulatedStore {
     }
 }
 
-/// Counts the attempt when it ends, also when its future is dropped.
+/// A guard that counts the attempt when it completes or its future is dropped.
 struct OpenAttempt<'a> {
     store: &'a SimulatedStore,
     verb: Verb,
@@ -260,7 +264,7 @@ impl ObjectStore for SimulatedStore {
     }
 
     fn get(&self, key: &ObjectKey, range: Range<u64>) -> StoreFuture<Bytes> {
-        assert!(range.start <= range.end, "a range does not end before it begins");
+        assert!(range.start <= range.end, "the range start must not exceed its end");
         if range.is_empty() {
             return Box::pin(ready(Ok(Bytes::new())));
         }

@@ -1,10 +1,10 @@
-//! Store threads: a tokio runtime each, which carries out requests and nothing else.
+//! Runs object store requests on dedicated threads, each with its own Tokio runtime.
 //!
-//! Path: a shard's call → bounded queue shared by all store threads → one task per request, bounded → the [`Client`] of one
-//! kind of store → one-shot reply. Everything that decides (retries, hedges, what to put) stays on the shards; here one call is
-//! one attempt.
-//! Invariant: no tokio type leaves this folder. A request taken from the queue is answered, also while the process stops, unless
-//! its asker is gone.
+//! Shards send requests to a bounded queue that all store threads share. A thread executes each request as one attempt
+//! through its [`Client`] and returns the result over a oneshot channel. Retry and hedging decisions stay on the
+//! shards, and no Tokio type appears in the public API.
+//!
+//! Every dequeued request is completed, even during shutdown.
 
 use std::future::{Future, ready};
 use std::io;
@@ -21,9 +21,9 @@ use super::{Listing, ObjectStore, Purpose, Put, StoreCounters, StoreError, Store
 use crate::key::ObjectKey;
 use crate::limits::{DELETE_KEYS_MAX, FILE_CALLS_MAX, STORE_IN_FLIGHT_MAX, STORE_QUEUE_MAX};
 
-/// One attempt of each request. Clones go to the tasks of one store thread.
+/// A backend that executes single request attempts. Each task on a store thread gets its own clone.
 pub(super) trait Client: Send + 'static {
-    /// A clone that counts there.
+    /// Returns a clone that records its requests in `counters`.
     fn counting(&self, counters: StoreCounters) -> Self;
 
     fn put(&self, put: Put) -> impl Future<Output = Result<(), StoreError>> + Send;
@@ -39,7 +39,7 @@ pub(super) trait Client: Send + 'static {
     ) -> impl Future<Output = Result<Listing, StoreError>> + Send;
 }
 
-/// A bucket behind store threads. Clones share them; they end when the last clone is dropped.
+/// An [`ObjectStore`] backed by store threads. Clones share the threads, which exit when the last clone is dropped.
 #[derive(Clone)]
 pub struct ThreadedStore {
     queue: flume::Sender<(StoreCounters, Request)>,
@@ -47,9 +47,9 @@ pub struct ThreadedStore {
 }
 
 impl ThreadedStore {
-    /// Starts `threads` store threads, each with a client of its own. Nothing is sent yet.
+    /// Starts `threads` store threads, each with its own client created by `make`. No request is sent yet.
     pub(super) fn start<C: Client>(threads: usize, make: impl Fn(StoreCounters) -> io::Result<C>) -> io::Result<Self> {
-        assert!(threads > 0, "there is a store thread");
+        assert!(threads > 0, "at least one store thread is required");
         let (queue, requests) = flume::bounded(STORE_QUEUE_MAX);
         let counters = StoreCounters::default();
         for number in 0..threads {
@@ -63,13 +63,13 @@ impl ThreadedStore {
         Ok(Self { queue, counters })
     }
 
-    /// The same store; what is sent through it counts for `purpose`.
+    /// Returns a handle to the same store whose requests are attributed to `purpose`.
     #[must_use]
     pub fn counting(&self, purpose: Purpose) -> Self {
         Self { queue: self.queue.clone(), counters: self.counters.counting(purpose) }
     }
 
-    /// The same store; its requests count with those of another one from now on.
+    /// Makes this store share the request counters of `other`.
     #[must_use]
     pub(super) fn counting_with(self, other: &Self) -> Self {
         Self { counters: other.counters.clone(), ..self }
@@ -80,7 +80,7 @@ impl ThreadedStore {
         let request = (self.counters.clone(), request(reply));
         let queue = self.queue.clone();
         Box::pin(async move {
-            let gone = || StoreError::Unknown { why: "store thread is gone".to_owned(), is_late: false };
+            let gone = || StoreError::Unknown { why: "store thread has exited".to_owned(), is_late: false };
             queue.send_async(request).await.map_err(|_| gone())?;
             answer.await.unwrap_or_else(|| Err(gone()))
         })
@@ -93,7 +93,7 @@ impl ObjectStore for ThreadedStore {
     }
 
     fn get(&self, key: &ObjectKey, range: Range<u64>) -> StoreFuture<Bytes> {
-        assert!(range.start <= range.end, "a range does not end before it begins");
+        assert!(range.start <= range.end, "the range start must not exceed its end");
         if range.is_empty() {
             return Box::pin(ready(Ok(Bytes::new())));
         }
@@ -122,7 +122,7 @@ impl ObjectStore for ThreadedStore {
 
 type StoreReply<T> = Reply<Result<T, StoreError>>;
 
-/// One attempt to carry out. Lent bytes stay lent until it is answered.
+/// A request to a store thread. A PUT keeps its buffers alive until the attempt completes.
 enum Request {
     Put(Put, StoreReply<()>),
     Get(ObjectKey, Range<u64>, StoreReply<Bytes>),
@@ -130,11 +130,11 @@ enum Request {
     List(String, Option<ObjectKey>, StoreReply<Listing>),
 }
 
-/// Runs until every sender of `queue` is gone and all taken requests are answered.
+/// Serves requests until all senders are dropped and all dequeued requests have completed.
 async fn run<C: Client>(client: C, queue: flume::Receiver<(StoreCounters, Request)>) {
     let slots = Arc::new(Semaphore::new(STORE_IN_FLIGHT_MAX));
     loop {
-        // A slot first: a request that cannot start here stays in the queue for another thread.
+        // Acquire a permit before dequeuing, so that a busy thread leaves the request for another one.
         let slot = Arc::clone(&slots).acquire_owned().await.expect("the semaphore is never closed");
         let Ok((counters, request)) = queue.recv_async().await else { break };
         let client = client.counting(counters);
@@ -148,7 +148,7 @@ async fn run<C: Client>(client: C, queue: flume::Receiver<(StoreCounters, Reques
 }
 
 async fn carry_out<C: Client>(client: C, request: Request) {
-    // A reply that nobody waits for any more is dropped.
+    // The result is discarded if the caller is no longer waiting.
     match request {
         Request::Put(put, reply) => drop(reply.send(client.put(put).await)),
         Request::Get(key, range, reply) => drop(reply.send(client.get(key, range).await)),

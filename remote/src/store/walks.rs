@@ -1,7 +1,6 @@
-//! Listings that were begun, for stores that must read whole folders to give names in order.
+//! Caches listings in progress, for stores that must read whole directories to return sorted keys.
 //!
-//! One walk reads and sorts once, and the pages that follow take from it for a while.
-//! Bound: [`WALKS_MAX`], the oldest goes, and a page that would have taken from it begins anew.
+//! The cache holds up to [`WALKS_MAX`] walks and evicts the oldest first. On a miss, the caller starts a new walk.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,10 +10,10 @@ use crate::key::ObjectKey;
 
 const WALKS_MAX: usize = 4;
 
-/// A later page begins anew: the asker took its time, and the names are old.
+/// How long a cached walk remains usable before its keys are considered stale.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// Walks by what is asked for next.
+/// Cached walks, keyed by the prefix and start key of their next page.
 pub(super) struct Walks<W>(Mutex<VecDeque<Kept<W>>>);
 
 struct Kept<W> {
@@ -31,7 +30,7 @@ impl<W> Default for Walks<W> {
 }
 
 impl<W> Walks<W> {
-    /// The walk that goes on behind `after`, once.
+    /// Removes and returns the walk that continues the listing of `prefix` after `after`.
     pub(super) fn take(&self, prefix: &str, after: Option<&ObjectKey>) -> Option<W> {
         let mut kept = self.lock();
         kept.retain(|one| one.at.elapsed() < KEPT_FOR);

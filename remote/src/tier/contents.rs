@@ -1,18 +1,20 @@
-//! What a tiered segment consists of: its parts, and what a follower needs that goes on behind it. Pure.
+//! The manifest of a remote log segment: its parts, and the state that a follower needs to resume the log after it.
 //!
 //! ```text
 //!  0  magic      8 bytes  "SAKIATIR"
 //!  8  version    u16 = 2
 //! 10  first offset i64
-//! 18  parts      u32, each: offset behind it i64 · length u32 · CRC-32C u32 · largest timestamp (ms) i64
-//!     epochs     u32, each: leader epoch i32 · first offset i64         all of the log up to the segment's end
-//!     producers  u32 · snapshot of the producer state at the segment's end, Kafka's file
-//!     aborted    u32, each: producer id i64 · its first offset here i64 · offset of the marker that ends it i64
-//!     crc32c     u32 over everything before
+//! 18  parts      u32, each: next offset i64 · length u32 · CRC-32C u32 · largest timestamp (ms) i64
+//!     epochs     u32, each: leader epoch i32 · first offset i64     all epochs of the log up to the segment's end
+//!     producers  u32 · producer state snapshot at the segment's end, in Kafka's format
+//!     aborted    u32, each: producer id i64 · first offset in this segment i64 · offset of the abort marker i64
+//!     crc32c     u32 over all preceding bytes
 //! ```
-//! All big-endian. Version 1 has no aborted transactions. Invariant: parts follow one another without gaps in the log, each whole batches.
-//! Aborted transactions are those with records here, wherever they end: whoever reads these records needs no other segment to know that they do
-//! not count.
+//! Integers are big-endian. Version 1 has no list of aborted transactions. The parts are contiguous and contain whole
+//! batches.
+//!
+//! The list includes every aborted transaction with records in this segment, even if its marker is in a later one, so a
+//! reader needs no other segment to filter them.
 
 use std::ops::Range;
 
@@ -27,47 +29,47 @@ const VERSION: u16 = 2;
 const WITHOUT_ABORTED: u16 = 1;
 const CRC_LENGTH: usize = 4;
 
-/// One part: an object of whole batches.
+/// One part of a remote segment, stored as an object of whole batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Part {
-    /// Offset behind its last record.
+    /// The offset after the part's last record.
     pub next: Offset,
-    /// Its bytes.
+    /// The length of the part in bytes.
     pub length: u32,
-    /// Of its bytes.
+    /// The CRC-32C of the part.
     pub crc32c: u32,
-    /// Largest timestamp (ms), -1 if there is none.
+    /// The largest record timestamp in milliseconds, or -1 if there is none.
     pub max_timestamp_ms: i64,
 }
 
-/// An aborted transaction with records in a segment.
+/// An aborted transaction that has records in a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Aborted {
-    /// Who wrote it.
+    /// The producer that wrote the transaction.
     pub producer_id: ProducerId,
-    /// Its first offset in this segment.
+    /// The first offset of the transaction within this segment.
     pub first: Offset,
-    /// Where its marker stands, be it behind this segment.
+    /// The offset of the abort marker, which may be in a later segment.
     pub marker: Offset,
 }
 
-/// The contents of a segment.
+/// The decoded manifest of a remote segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Contents {
-    /// Offset of the first record.
+    /// The offset of the segment's first record.
     pub base: Offset,
-    /// In the order of their offsets; at least one.
+    /// The parts in offset order. The list is never empty.
     pub parts: Vec<Part>,
-    /// Leaderships of the log up to the segment's end, oldest first.
+    /// All leader epochs of the log up to the end of the segment with their start offsets, oldest first.
     pub epochs: Vec<(LeaderEpoch, Offset)>,
-    /// `<offset>.snapshot` of the segment's end.
+    /// The producer state snapshot at the end of the segment, in the format of Kafka's `<offset>.snapshot` files.
     pub producers: Bytes,
-    /// Aborted transactions, by their markers.
+    /// The aborted transactions, ordered by marker offset.
     pub aborted: Vec<Aborted>,
 }
 
 impl Part {
-    /// Whether these are the bytes that were written.
+    /// Returns whether `bytes` matches the checksum of this part.
     #[must_use]
     pub fn holds(&self, bytes: &[u8]) -> bool {
         crc32c::crc32c(bytes) == self.crc32c
@@ -75,25 +77,26 @@ impl Part {
 }
 
 impl Contents {
-    /// Number of the part that holds an offset, or else the next record; `None` behind the last.
+    /// Returns the index of the part that contains the first record at or after `offset`, or `None` if the segment ends
+    /// before it.
     #[must_use]
     pub fn part_at(&self, offset: Offset) -> Option<usize> {
         let found = self.parts.partition_point(|part| part.next <= offset);
         (found < self.parts.len()).then_some(found)
     }
 
-    /// Number of the first part with a record at or after a time.
+    /// Returns the index of the first part with a record at or after `timestamp_ms`.
     #[must_use]
     pub fn part_since(&self, timestamp_ms: i64) -> Option<usize> {
         self.parts.iter().position(|part| part.max_timestamp_ms >= timestamp_ms)
     }
 
-    /// Aborted transactions that reach into these offsets.
+    /// Returns the aborted transactions that overlap `offsets`.
     pub fn aborted_in(&self, offsets: Range<Offset>) -> impl Iterator<Item = Aborted> {
         self.aborted.iter().copied().filter(move |one| one.first < offsets.end && one.marker >= offsets.start)
     }
 
-    /// The object's bytes.
+    /// Encodes the manifest in the current format version.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let count = |len: usize| u32::try_from(len).expect("a segment is below 2 GiB");
@@ -126,7 +129,7 @@ impl Contents {
         out.freeze()
     }
 
-    /// Reads the object; `None` if a byte of it is not what was written.
+    /// Decodes a manifest. Returns `None` if it is corrupt, is inconsistent or has an unknown version.
     #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let body = bytes.len().checked_sub(CRC_LENGTH)?;
@@ -192,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offset_and_a_time_lead_to_their_part() {
+    fn finds_part_by_offset_and_timestamp() {
         let contents = contents();
         let at = |offset| contents.part_at(Offset::new(offset));
         assert_eq!([10, 19, 20, 34, 39, 40].map(at), [Some(0), Some(0), Some(1), Some(1), Some(2), None]);
@@ -200,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn aborted_transactions_are_those_that_reach_into_what_is_read() {
+    fn returns_aborted_transactions_that_overlap_the_range() {
         let found = |from, end| -> Vec<i64> {
             let contents = contents();
             let found = contents.aborted_in(Offset::new(from)..Offset::new(end));
@@ -211,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn contents_equal_their_golden_bytes_and_those_of_the_version_before_are_read() {
+    fn manifest_matches_golden_bytes_and_version_1_is_decoded() {
         let golden = |name: &str| {
             let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(name);
             Bytes::from(std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display())))
@@ -222,14 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn a_part_without_bytes_is_none_that_could_be_read() {
+    fn rejects_empty_part() {
         let mut contents = contents();
         contents.parts[1].length = 0;
         assert_eq!(Contents::decode(&contents.encode()), None);
     }
 
     #[test]
-    fn leaderships_that_no_log_has_are_refused() {
+    fn rejects_leader_epochs_that_are_not_increasing() {
         for (epoch, start) in [(0, 12), (4, 0)] {
             let mut contents = contents();
             contents.epochs[1] = (LeaderEpoch::new(epoch), Offset::new(start));
@@ -238,11 +241,11 @@ mod tests {
     }
 
     #[test]
-    fn contents_read_back_and_every_change_is_recognised() {
+    fn manifest_round_trips_and_corruption_is_detected() {
         let bytes = contents().encode();
         assert_eq!(Contents::decode(&bytes), Some(contents()));
         for len in 0..bytes.len() {
-            assert_eq!(Contents::decode(&bytes.slice(..len)), None, "cut at {len}");
+            assert_eq!(Contents::decode(&bytes.slice(..len)), None, "truncated to {len} bytes");
         }
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.to_vec();

@@ -1,15 +1,20 @@
-//! Events of `__remote_log_metadata`: a segment is being copied, stands, is being deleted, is gone. Pure.
+//! The records of `__remote_log_metadata`, which track the lifecycle of remote log segments.
 //!
-//! The value of a record is Kafka's: frame version 1, api key and version as unsigned varints, then the message in compact form.
+//! Record values use Kafka's format (KIP-405): frame version 1, the API key and the version as unsigned varints, then
+//! the message in compact encoding.
 //! ```text
-//! key 0, the copy begins     segment id · first offset i64 · last offset i64 · broker i32 · largest timestamp i64 · time i64
-//!                            · epochs [epoch i32 · start i64] · length i32 · custom metadata bytes · state i8
-//! key 1, its state changes   segment id · broker i32 · time i64 · custom metadata bytes · state i8
-//! key 2, a deleted partition partition · broker i32 · time i64 · state i8
-//! segment id                 topic name · topic id uuid · partition i32 · id uuid
+//! key 0, RemoteLogSegmentMetadataRecord:
+//!     segment id · first offset i64 · last offset i64 · broker i32 · largest timestamp i64 · time i64
+//!     · epochs [epoch i32 · start i64] · length i32 · custom metadata bytes · state i8
+//! key 1, RemoteLogSegmentMetadataUpdateRecord:
+//!     segment id · broker i32 · time i64 · custom metadata bytes · state i8
+//! key 2, RemotePartitionDeleteMetadataRecord:
+//!     partition · broker i32 · time i64 · state i8
+//! segment id:
+//!     topic name · topic id uuid · partition i32 · id uuid
 //! ```
-//! Custom metadata of a finished copy: its record bytes u32 · length of its contents u32, big-endian.
-//! Source: KIP-405, `RemoteLogSegmentMetadataRecord`, `RemoteLogSegmentMetadataUpdateRecord` and `RemotePartitionDeleteMetadataRecord`.
+//! The custom metadata of a finished copy contains the length of its record batches and the length of its manifest,
+//! each as a big-endian `u32`.
 
 use std::time::Duration;
 
@@ -28,93 +33,93 @@ const CHANGED: u32 = 1;
 const DELETED: u32 = 2;
 const VERSION: u32 = 0;
 
-/// What is known of one segment in the slow store.
+/// The metadata of one segment in tiered storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TierSegment {
-    /// Drawn for each attempt to copy.
+    /// A random ID that is unique to each attempt to copy the segment.
     pub id: Uuid,
-    /// Offset of its first record.
+    /// The offset of the first record.
     pub base: Offset,
-    /// Offset behind its last.
+    /// The offset after the last record.
     pub next: Offset,
-    /// Leaderships that wrote it, each with its first offset in it.
+    /// The leader epochs in the segment, each with its first offset within the segment.
     pub epochs: Vec<(LeaderEpoch, Offset)>,
-    /// Largest timestamp (ms), -1 if there is none.
+    /// The largest record timestamp in milliseconds, or -1 if there is none.
     pub max_timestamp_ms: i64,
-    /// Bytes of its batches, as far as that is known when the copy begins.
+    /// The length of the record batches in bytes, as known when the copy starts.
     pub length: u32,
-    /// Who copies it.
+    /// The broker that copies the segment.
     pub broker: BrokerId,
 }
 
-/// States of a segment, in the order in which it goes through them.
+/// The lifecycle states of a remote segment, in order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum SegmentState {
-    /// Its objects are being written.
+    /// The segment's objects are being uploaded.
     CopyStarted,
-    /// It may be read.
+    /// The upload is complete and the segment can be read.
     CopyFinished,
-    /// Its objects are being deleted.
+    /// The segment's objects are being deleted.
     DeleteStarted,
-    /// Nothing is left of it.
+    /// All of the segment's objects have been deleted.
     DeleteFinished,
 }
 
-/// States of a partition whose topic was deleted, in the order in which it goes through them.
+/// The deletion states of a partition whose topic was deleted, in order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PartitionState {
-    /// It is to go.
+    /// The partition is marked for deletion.
     DeleteMarked,
-    /// Its objects are being deleted.
+    /// The partition's objects are being deleted.
     DeleteStarted,
-    /// Nothing is left of it.
+    /// All of the partition's objects have been deleted.
     DeleteFinished,
 }
 
-/// What a copy came to.
+/// The final sizes of a copied segment, stored as custom metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Copied {
-    /// Bytes of its batches.
+    /// The length of the record batches in bytes.
     pub length: u32,
-    /// Length of the object that says which parts there are.
+    /// The length of the segment's manifest object in bytes.
     pub contents_length: u32,
 }
 
-/// A later state of a segment.
+/// A state transition of a remote segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SegmentChange {
-    /// Which.
+    /// The ID of the segment.
     pub id: Uuid,
-    /// Its state from now on.
+    /// The new state.
     pub state: SegmentState,
-    /// Where the copy is finished.
+    /// The final sizes, present when the copy has finished.
     pub copied: Option<Copied>,
-    /// Who says so.
+    /// The broker that made the transition.
     pub broker: BrokerId,
 }
 
-/// What happened to a segment of a partition.
+/// One record of the remote log metadata topic.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TierEvent {
-    /// A copy begins.
+    /// A broker has started to copy a segment.
     Begun(TierSegment),
-    /// It has another state.
+    /// A segment has changed its state.
     Changed(SegmentChange),
-    /// The topic was deleted, and all of the partition goes.
+    /// The deletion of a partition has progressed after its topic was deleted.
     Deleted {
-        /// How far that is.
+        /// The new deletion state.
         state: PartitionState,
-        /// Who says so.
+        /// The broker that made the transition.
         broker: BrokerId,
     },
 }
 
-/// Whose event it is.
+/// The partition that an event refers to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Subject {
-    /// The partition.
+    /// The topic ID and the partition index.
     pub key: PartitionKey,
-    /// Name of its topic, for people.
+    /// The topic name, which is informational only.
     pub topic: String,
 }
 
@@ -130,7 +135,8 @@ impl SegmentState {
         }
     }
 
-    /// Whether a segment may go from here to there (KIP-405). A copy that failed is deleted like one that is old.
+    /// Returns whether KIP-405 allows the transition to `next`. A failed copy is deleted in the same way as an expired
+    /// segment.
     #[must_use]
     pub fn may_become(self, next: Self) -> bool {
         matches!(
@@ -154,19 +160,19 @@ impl PartitionState {
     }
 }
 
-/// In which of so many partitions of the metadata topic events of a partition stand.
+/// Returns the partition of the metadata topic that holds the events for `key`, given the topic's partition count.
 #[must_use]
 pub fn place_of(key: &PartitionKey, partitions: usize) -> PartitionIndex {
     let sum = crc32c::crc32c(key.topic_id.as_bytes());
     let sum = crc32c::crc32c_append(sum, &key.partition.get().to_be_bytes());
     let number = usize::try_from(sum).expect("32 bits fit") % partitions.max(1);
-    PartitionIndex::new(i32::try_from(number).expect("partitions of a topic are numbered by i32"))
+    PartitionIndex::new(i32::try_from(number).expect("a partition index fits in i32"))
 }
 
-/// The value of an event's record.
+/// Encodes an event as a record value.
 ///
 /// # Errors
-/// The topic's name is longer than a string may be.
+/// [`WireError`] if the topic name or the segment length exceeds the limits of the format.
 pub fn encode(subject: &Subject, event: &TierEvent, now_ms: i64) -> Result<Bytes, WireError> {
     let mut w = Writer::new();
     w.set_form(Form::Compact);
@@ -215,8 +221,9 @@ pub fn encode(subject: &Subject, event: &TierEvent, now_ms: i64) -> Result<Bytes
     Ok(w.into_bytes())
 }
 
-/// Writes an event, as [`encode`] gives it, to a partition of the metadata topic, on every replica that is in sync. For versions that name
-/// topics by name.
+/// Builds an `acks=all` Produce request that appends an encoded event to partition `number` of the metadata topic.
+///
+/// The request identifies the topic by name, so it must be sent with a Produce version that supports topic names.
 #[must_use]
 pub fn produce_request(number: PartitionIndex, value: &[u8], now_ms: i64, timeout: Duration) -> ProduceRequest {
     let mut batch = BatchBuilder::new(Compression::None);
@@ -246,7 +253,7 @@ fn write_partition(w: &mut Writer, subject: &Subject) -> Result<(), WireError> {
     Ok(())
 }
 
-/// Reads the value of a record. `None`: it is no event of ours, or one of a kind that this version does not know.
+/// Decodes a record value. Returns `None` if it is malformed or has an unknown type or version.
 #[must_use]
 pub fn decode(value: &Bytes) -> Option<(Subject, TierEvent)> {
     let mut r = Reader::new(value);
@@ -281,7 +288,7 @@ fn read_begun(r: &mut Reader<'_>) -> Option<(Subject, TierEvent)> {
     }
     let length = u32::try_from(r.i32().ok()?).ok()?;
     let _custom = r.nullable_bytes().ok()?;
-    // Readers go on where a leadership ends: that must lie behind where they were.
+    // Readers advance from one leader epoch to the next, so the epochs must be increasing and lie within the segment.
     let are_inside =
         epochs.first().is_some_and(|(_, first)| *first >= base) && epochs.last().is_some_and(|(_, last)| *last < next);
     let is_right = r.i8().ok()? == SegmentState::CopyStarted.number() && are_inside && rise(&epochs);
@@ -336,7 +343,7 @@ pub(crate) mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_partition_is_read_as_it_was_written() {
+    fn partition_delete_events_round_trip() {
         let key = PartitionKey { topic_id: Uuid::from_bytes([9; 16]), partition: PartitionIndex::new(3) };
         let subject = Subject { key, topic: "cold".to_owned() };
         for (number, state) in (0..).zip(PartitionState::ALL) {
@@ -346,12 +353,12 @@ pub(crate) mod tests {
             let at = value.len() - 2;
             assert_eq!(value[at], number);
             value[at] = 3;
-            assert_eq!(decode(&value.into()), None, "there is no such state");
+            assert_eq!(decode(&value.into()), None, "an unknown state must be rejected");
         }
     }
 
     #[test]
-    fn events_of_a_partition_stand_in_one_place_and_partitions_are_spread() {
+    fn metadata_partition_is_stable_and_well_distributed() {
         let key = |number| PartitionKey { topic_id: Uuid::from_bytes([9; 16]), partition: PartitionIndex::new(number) };
         assert_eq!(place_of(&key(1), 50), place_of(&key(1), 50));
         let used: std::collections::BTreeSet<_> = (0..200).map(|number| place_of(&key(number), 50)).collect();
@@ -388,19 +395,19 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn events_read_back_and_every_cut_is_refused() {
+    fn events_round_trip_and_truncation_is_rejected() {
         for event in events() {
             let bytes = encode(&subject(), &event, 5).expect("short names");
             assert_eq!(decode(&bytes), Some((subject(), event)));
             for len in 0..bytes.len() {
-                assert_eq!(decode(&bytes.slice(..len)), None, "cut at {len}");
+                assert_eq!(decode(&bytes.slice(..len)), None, "truncated to {len} bytes");
             }
         }
     }
 
-    /// Clients may write to the topic.
+    /// Clients can produce to the metadata topic, so its records cannot be trusted.
     #[test]
-    fn a_segment_with_leaderships_that_no_log_has_is_none() {
+    fn rejects_segment_with_invalid_leader_epochs() {
         let read = |epochs: &[(i32, i64)]| {
             let epochs = epochs.iter().map(|(epoch, start)| (LeaderEpoch::new(*epoch), Offset::new(*start)));
             let begun = TierEvent::Begun(TierSegment { epochs: epochs.collect(), ..segment(100, 200) });
@@ -413,7 +420,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_value_is_laid_out_as_kafka_lays_it_out() {
+    fn encoding_matches_kafka_layout() {
         let change = &events()[1];
         let bytes = encode(&subject(), change, 5).expect("short names");
         let mut expected = vec![1, 1, 0, 7];
@@ -426,14 +433,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_others_write_is_no_event() {
+    fn rejects_foreign_records() {
         for strange in [&b""[..], b"\x00\x00\x00", b"\x01\x02\x00\x00", b"\x01\x00\x01", &[0xff; 40]] {
             assert_eq!(decode(&Bytes::copy_from_slice(strange)), None);
         }
     }
 
     #[test]
-    fn a_segment_goes_through_its_states_in_their_order_alone() {
+    fn allows_only_kip_405_state_transitions() {
         let legal: Vec<(i8, i8)> = SegmentState::ALL
             .into_iter()
             .flat_map(|from| SegmentState::ALL.into_iter().map(move |to| (from, to)))

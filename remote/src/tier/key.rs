@@ -1,10 +1,11 @@
-//! Names of tiered segments. Pure.
+//! The key layout of tiered storage.
 //!
 //! ```text
-//! <prefix>/<cluster id>/<topic id>/<partition>/<first offset, 20 digits>-<segment id>/<number of the part, 6 digits>
+//! <prefix>/<cluster id>/<topic id>/<partition>/<first offset, 20 digits>-<segment id>/<part index, 6 digits>
 //! <prefix>/<cluster id>/<topic id>/<partition>/<first offset, 20 digits>-<segment id>/contents
 //! ```
-//! Invariant: each attempt to copy a segment has an id of its own, so no name is written twice with other bytes.
+//! The `contents` object is the segment's manifest. Each attempt to copy a segment has its own segment ID, so no key is
+//! ever rewritten with different bytes.
 
 use std::sync::Arc;
 
@@ -15,34 +16,34 @@ use crate::key::{ObjectKey, root_of};
 
 const OFFSET_DIGITS: usize = 20;
 
-/// Where the segments of one cluster lie in the slow store.
+/// Builds and parses the keys of one cluster's segments in tiered storage.
 #[derive(Clone, Debug)]
 pub struct TierSpace {
     root: Arc<str>,
 }
 
 impl TierSpace {
-    /// `prefix` as configured; it may be empty, and outer slashes do not matter.
+    /// Creates the key space. `prefix` may be empty, and its leading and trailing slashes are ignored.
     #[must_use]
     pub fn new(prefix: &str, cluster_id: &str) -> Self {
         Self { root: Arc::from(format!("{}{cluster_id}/", root_of(prefix))) }
     }
 
-    /// What the names of all segments of a partition begin with.
+    /// Returns the key prefix of all segments of a partition.
     #[must_use]
     pub fn partition_prefix(&self, key: &PartitionKey) -> String {
         format!("{}{}/{}/", self.root, key.topic_id, key.partition)
     }
 
-    /// The topic to which an object belongs.
+    /// Parses the topic ID from an object key.
     #[must_use]
     pub fn topic_of(&self, object: &ObjectKey) -> Option<Uuid> {
         let text = object.as_str().strip_prefix(&*self.root)?.split('/').next()?;
-        // An id has one spelling, and its names begin with that.
+        // Accept only the canonical spelling, because the topic's key prefix is built from it.
         Uuid::parse(text).filter(|id| id.to_string() == text)
     }
 
-    /// The partition to which an object belongs.
+    /// Parses the topic ID and the partition index from an object key.
     #[must_use]
     pub fn partition_of(&self, object: &ObjectKey) -> Option<PartitionKey> {
         let topic_id = self.topic_of(object)?;
@@ -50,38 +51,38 @@ impl TierSpace {
         Some(PartitionKey { topic_id, partition: PartitionIndex::from_wire(number)? })
     }
 
-    /// What the names of all segments of a topic begin with.
+    /// Returns the key prefix of all segments of a topic.
     #[must_use]
     pub fn topic_prefix(&self, topic_id: TopicId) -> String {
         format!("{}{topic_id}/", self.root)
     }
 
-    /// What all names begin with.
+    /// Returns the key prefix of all objects of the cluster.
     #[must_use]
     pub fn root(&self) -> &str {
         &self.root
     }
 
-    /// The segment of a partition to which an object belongs.
+    /// Parses the segment ID from the key of an object that belongs to partition `key`.
     #[must_use]
     pub fn segment_of(&self, key: &PartitionKey, object: &ObjectKey) -> Option<Uuid> {
         let folder = object.as_str().strip_prefix(&self.partition_prefix(key))?.split('/').next()?;
         Uuid::parse(folder.get(OFFSET_DIGITS + 1..)?)
     }
 
-    /// What all names of a segment begin with.
+    /// Returns the key prefix of all objects of a segment.
     #[must_use]
     pub fn segment_prefix(&self, key: &PartitionKey, segment: &TierSegment) -> String {
         format!("{}{:020}-{}/", self.partition_prefix(key), segment.base, segment.id)
     }
 
-    /// The name of one part.
+    /// Returns the key of the segment's part with index `number`.
     #[must_use]
     pub fn part(&self, key: &PartitionKey, segment: &TierSegment, number: usize) -> ObjectKey {
         ObjectKey::new(&format!("{}{number:06}", self.segment_prefix(key, segment)))
     }
 
-    /// The name of what says which parts there are.
+    /// Returns the key of the segment's manifest.
     #[must_use]
     pub fn contents(&self, key: &PartitionKey, segment: &TierSegment) -> ObjectKey {
         ObjectKey::new(&format!("{}contents", self.segment_prefix(key, segment)))
@@ -94,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_sort_by_offset_and_part_and_say_whose_they_are() {
+    fn keys_sort_by_offset_and_part_and_can_be_parsed() {
         let key = PartitionKey { topic_id: Uuid::from_bytes([1; 16]), partition: PartitionIndex::new(3) };
         let space = TierSpace::new("/cold/", "one");
         let name = space.part(&key, &segment(4500, 4600), 7);

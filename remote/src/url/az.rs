@@ -1,30 +1,30 @@
-//! `az://account/container/prefix?endpoint=http://127.0.0.1:10000`. Pure.
+//! Parses URLs of the form `az://account/container/prefix?endpoint=http://127.0.0.1:10000`.
 //!
-//! `endpoint` is for emulators, whose URLs name the account in the path, and for Azure's other clouds, whose URLs name it in the
-//! host, as in `https://account.blob.core.usgovcloudapi.net`.
+//! The optional `endpoint` supports emulators, which expect the account in the path, and other Azure clouds, which
+//! expect it in the host name, as in `https://account.blob.core.usgovcloudapi.net`.
 
 use std::fmt;
 
 use super::{Parameters, UrlError, check_endpoint, check_name, decode, split, wrong};
 
-/// Where a container of Azure Blob Storage is.
+/// The location of an Azure Blob Storage container.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AzUrl {
-    /// Storage account.
+    /// The name of the storage account.
     pub account: String,
-    /// Container in it.
+    /// The name of the container.
     pub container: String,
-    /// What names begin with; no outer slashes; may be empty.
+    /// The key prefix without leading or trailing slashes. It may be empty.
     pub prefix: String,
-    /// Base URL of the service; `None`: Azure's public cloud.
+    /// The base URL of the service, or `None` for the Azure public cloud.
     pub endpoint: Option<String>,
 }
 
 impl AzUrl {
-    /// Reads what follows `az://`.
+    /// Parses the text after `az://`.
     pub(super) fn parse(rest: &str) -> Result<Self, UrlError> {
         let (account, rest) = rest.split_once('/').ok_or_else(|| {
-            wrong(format!("az://{rest} names no container; write one, as in az://account/container/prefix"))
+            wrong(format!("az://{rest} has no container; use the form az://account/container/prefix"))
         })?;
         let account = decode(account)?;
         check_name("account", &account, &[])?;
@@ -35,7 +35,7 @@ impl AzUrl {
         Ok(Self { account, container, prefix, endpoint })
     }
 
-    /// Where requests go: the base URL of the account.
+    /// Returns the base URL of the storage account, to which requests are sent.
     #[must_use]
     pub fn service(&self) -> String {
         let account = &self.account;
@@ -64,7 +64,7 @@ mod tests {
     use crate::url::StorageUrl;
 
     #[test]
-    fn the_account_stands_in_the_host_or_in_the_path() {
+    fn service_url_has_account_in_host_or_path() {
         for (text, service) in [
             ("az://acc/box", "https://acc.blob.core.windows.net"),
             ("az://acc/box/p?endpoint=http://127.0.0.1:10000", "http://127.0.0.1:10000/acc"),
@@ -79,9 +79,9 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_describe_the_problem() {
         let cases = [
-            ("az://account", "names no container"),
+            ("az://account", "has no container"),
             ("az://my-account/container", "account name"),
             ("az://account/my_container", "container name"),
             ("az://account/container?region=x", "region"),

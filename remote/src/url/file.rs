@@ -1,41 +1,39 @@
-//! `file:///mnt/volume/prefix`. Pure.
+//! Parses URLs of the form `file:///mnt/volume/prefix`.
 //!
-//! The whole path is the bucket: a folder on a volume that every broker has mounted under this name. It must be there: a folder
-//! made by us would hide that the volume is not mounted.
+//! The whole path is the bucket: a directory on a volume that every broker mounts at the same location. The directory
+//! must already exist, because creating it would hide a volume that is not mounted.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use super::{UrlError, decode, wrong};
 
-/// Where a bucket of files is.
+/// The location of a file store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileUrl {
-    /// Absolute, without `.` and `..`.
+    /// The root directory, as an absolute path without `.` or `..` components.
     pub folder: PathBuf,
 }
 
 impl FileUrl {
-    /// Reads what follows `file://`.
+    /// Parses the text after `file://`.
     pub(super) fn parse(rest: &str) -> Result<Self, UrlError> {
         if rest.contains('?') {
-            return Err(wrong("file:// has no parameters; write '?' in the name of a folder as %3F".to_owned()));
+            return Err(wrong("file:// URLs take no parameters; encode '?' in a directory name as %3F".to_owned()));
         }
         let path = decode(rest)?;
         let Some(parts) = path.strip_prefix('/') else {
-            return Err(wrong(format!(
-                "file://{rest} must name a folder from the root, as in file:///mnt/volume/prefix"
-            )));
+            return Err(wrong(format!("file://{rest} must have an absolute path, as in file:///mnt/volume/prefix")));
         };
         let mut folder = PathBuf::from("/");
         for part in parts.split('/').filter(|part| !part.is_empty()) {
             if matches!(part, "." | "..") || part.contains('\0') {
-                return Err(wrong(format!("folder {path:?} must be written without '.', '..' and zero bytes")));
+                return Err(wrong(format!("path {path:?} must not contain '.' or '..' components or zero bytes")));
             }
             folder.push(part);
         }
         if folder.parent().is_none() {
-            return Err(wrong("file:/// names no folder; write one, as in file:///mnt/volume/prefix".to_owned()));
+            return Err(wrong("file:/// has no directory; use the form file:///mnt/volume/prefix".to_owned()));
         }
         Ok(Self { folder })
     }
@@ -43,7 +41,7 @@ impl FileUrl {
 
 impl fmt::Display for FileUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = self.folder.to_str().expect("it was read from text");
+        let path = self.folder.to_str().expect("the path was parsed from UTF-8");
         write!(f, "file://{}", path.replace('%', "%25").replace('?', "%3F"))
     }
 }
@@ -69,13 +67,13 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_describe_the_problem() {
         let cases = [
-            ("file://mnt/volume", "from the root"),
-            ("file://", "from the root"),
-            ("file:///", "names no folder"),
-            ("file:///mnt/../etc", "without"),
-            ("file:///mnt/%2e%2e/etc", "without"),
+            ("file://mnt/volume", "absolute path"),
+            ("file://", "absolute path"),
+            ("file:///", "has no directory"),
+            ("file:///mnt/../etc", "must not contain"),
+            ("file:///mnt/%2e%2e/etc", "must not contain"),
             ("file:///mnt/volume?region=x", "no parameters"),
         ];
         for (text, part) in cases {

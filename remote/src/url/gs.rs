@@ -1,24 +1,24 @@
-//! `gs://bucket/prefix?endpoint=http://127.0.0.1:4443`. Pure.
+//! Parses URLs of the form `gs://bucket/prefix?endpoint=http://127.0.0.1:4443`.
 //!
-//! `endpoint` is for emulators and private gateways; without it requests go to Google.
+//! The optional `endpoint` supports emulators and private gateways.
 
 use std::fmt;
 
 use super::{Parameters, UrlError, check_endpoint, check_name, split};
 
-/// Where a bucket of Google Cloud Storage is.
+/// The location of a Google Cloud Storage bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GsUrl {
-    /// Bucket name.
+    /// The name of the bucket.
     pub bucket: String,
-    /// What names begin with; no outer slashes; may be empty.
+    /// The key prefix without leading or trailing slashes. It may be empty.
     pub prefix: String,
-    /// Base URL of the service; `None`: Google.
+    /// The base URL of the service, or `None` for Google's public endpoint.
     pub endpoint: Option<String>,
 }
 
 impl GsUrl {
-    /// Reads what follows `gs://`.
+    /// Parses the text after `gs://`.
     pub(super) fn parse(rest: &str) -> Result<Self, UrlError> {
         let (bucket, prefix, query) = split(rest)?;
         check_name("bucket", &bucket, &['-', '_', '.'])?;
@@ -27,7 +27,7 @@ impl GsUrl {
         Ok(Self { bucket, prefix, endpoint })
     }
 
-    /// Where requests go.
+    /// Returns the base URL to which requests are sent.
     #[must_use]
     pub fn service(&self) -> &str {
         self.endpoint.as_deref().unwrap_or("https://storage.googleapis.com")
@@ -52,7 +52,7 @@ mod tests {
     use crate::url::StorageUrl;
 
     #[test]
-    fn both_forms_are_read() {
+    fn parses_url_with_and_without_endpoint() {
         for (text, bucket, prefix, service) in [
             ("gs://my_bucket", "my_bucket", "", "https://storage.googleapis.com"),
             ("gs://b.example.org/some/prefix?endpoint=http://h:1", "b.example.org", "some/prefix", "http://h:1"),
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_describe_the_problem() {
         for (text, part) in [("gs://B", "3 to 63"), ("gs://bucket?region=x", "region"), ("gs://Bucket", "lower-case")] {
             let error = StorageUrl::parse(text).expect_err(text).to_string();
             assert!(error.contains(part), "{text}: {error}");

@@ -1,49 +1,55 @@
-//! `s3://bucket/prefix?endpoint=http://127.0.0.1:9000&region=us-east-1&path-style=true`. Pure.
+//! Parses URLs of the form `s3://bucket/prefix?endpoint=http://127.0.0.1:9000&region=us-east-1`.
 //!
-//! `endpoint` is optional (AWS by region), `region` defaults to us-east-1, `path-style` to true with an endpoint and
-//! false without. `checksum=crc32c` has the store check each object as it comes in, `sign-payload=true` signs its bytes too: for stores
-//! that ask for it. Objects carry checksums of their own in any case, so neither is the default; `perf/SKETCH.md` has what they cost.
+//! | parameter | default | meaning |
+//! | --- | --- | --- |
+//! | `endpoint` | the AWS endpoint of the region | The base URL of the service. |
+//! | `region` | `us-east-1` | The region used for signing. |
+//! | `path-style` | `true` only with an `endpoint` | Whether the bucket is in the path instead of the host name. |
+//! | `checksum` | `none` | `crc32c` makes the store verify each upload. |
+//! | `sign-payload` | `false` | Whether the request signature covers the body. |
+//!
+//! Objects contain their own checksums, so the last two options are only needed for stores that require them.
 
 use std::fmt;
 
 use super::{Parameters, UrlError, check_endpoint, check_name, split, wrong};
 
-/// Where a bucket of S3 is, or of what speaks its protocol.
+/// The location of a bucket in Amazon S3 or an S3-compatible service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct S3Url {
-    /// Bucket name.
+    /// The name of the bucket.
     pub bucket: String,
-    /// What names begin with; no outer slashes; may be empty.
+    /// The key prefix without leading or trailing slashes. It may be empty.
     pub prefix: String,
-    /// Base URL of the service; `None`: AWS.
+    /// The base URL of the service, or `None` for AWS.
     pub endpoint: Option<String>,
-    /// Region for signing.
+    /// The region used for signing requests.
     pub region: String,
-    /// How the bucket is named in requests.
+    /// Whether requests use path-style or virtual-hosted-style addressing.
     pub addressing: Addressing,
-    /// Whether each PUT tells a CRC-32C of its body.
+    /// Whether each PUT includes a CRC-32C of its body.
     pub tells_checksum: bool,
-    /// Whether the signature covers the body.
+    /// Whether the request signature covers the body.
     pub signs_payload: bool,
 }
 
-/// How the bucket is named in requests.
+/// The S3 addressing style, which determines where the bucket name appears in a request URL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Addressing {
-    /// `http://host/bucket/key`.
+    /// Path-style addressing: `http://host/bucket/key`.
     Path,
-    /// `http://bucket.host/key`.
+    /// Virtual-hosted-style addressing: `http://bucket.host/key`.
     VirtualHost,
 }
 
 impl S3Url {
-    /// Whether the bucket is one of S3 Express One Zone, by its name.
+    /// Returns whether the bucket name denotes an S3 Express One Zone directory bucket.
     #[must_use]
     pub fn is_directory_bucket(&self) -> bool {
         self.bucket.ends_with("--x-s3")
     }
 
-    /// Reads what follows `s3://`.
+    /// Parses the text after `s3://`.
     pub(super) fn parse(rest: &str) -> Result<Self, UrlError> {
         let (bucket, prefix, query) = split(rest)?;
         check_name("bucket", &bucket, &['-', '.'])?;
@@ -91,12 +97,12 @@ impl fmt::Display for S3Url {
     }
 }
 
-/// The service finds a bucket of S3 Express by the zone in its name.
+/// Checks that the name of an S3 Express bucket includes its zone, from which the endpoint is derived.
 fn check_directory(bucket: &str) -> Result<(), UrlError> {
     let Some(named) = bucket.strip_suffix("--x-s3") else { return Ok(()) };
     let zone = named.rsplit_once("--").filter(|(name, zone)| !name.is_empty() && !zone.is_empty());
     zone.map(|_| ())
-        .ok_or_else(|| wrong(format!("bucket {bucket} of S3 Express must name its zone, as in name--use1-az4--x-s3")))
+        .ok_or_else(|| wrong(format!("S3 Express bucket {bucket} must include its zone, as in name--use1-az4--x-s3")))
 }
 
 fn parse_switch(name: &str, value: &str) -> Result<bool, UrlError> {
@@ -116,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_full_form_is_read() {
+    fn parses_url_with_all_parameters() {
         let text = "s3://sakia-wal/some/prefix/?endpoint=http://127.0.0.1:9000&region=eu-west-1&path-style=true\
                     &checksum=crc32c&sign-payload=true";
         let url = parse(text).expect("valid");
@@ -128,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_short_form_means_aws() {
+    fn url_without_endpoint_defaults_to_aws() {
         let url = parse("s3://my-bucket").expect("valid");
         assert_eq!((url.endpoint, url.addressing, url.prefix.as_str()), (None, Addressing::VirtualHost, ""));
         let encoded = parse("s3://my-bucket?endpoint=http%3A%2F%2Fh%3A1").expect("valid");
@@ -136,12 +142,12 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_describe_the_problem() {
         let cases = [
             ("https://bucket", "s3://"),
             ("s3://ab", "3 to 63"),
             ("s3://My_Bucket", "lower-case"),
-            ("s3://name--x-s3", "must name its zone"),
+            ("s3://name--x-s3", "must include its zone"),
             ("s3://bucket?regoin=x", "regoin"),
             ("s3://bucket?region", "no value"),
             ("s3://bucket?region=", "empty"),

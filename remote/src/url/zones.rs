@@ -1,24 +1,25 @@
-//! Several buckets in one setting: `az1=s3://wal-az1/prefix,az2=s3://wal-az2/prefix`. Pure.
+//! Parses a list of per-zone buckets, such as `az1=s3://wal-az1/prefix,az2=s3://wal-az2/prefix`.
 //!
-//! The place in the list, from 0, is the number of the bucket for the whole cluster (Rule: R13), so a new one is added at the end.
-//! One URL alone, without a zone, is the only bucket. In a list a comma within a URL is written as %2C.
+//! A bucket's position in the list, counted from 0, is its index throughout the cluster (R13), so new buckets must be
+//! added at the end. A single URL without a zone configures one bucket for all zones. Within a list, a comma in a URL
+//! must be encoded as `%2C`.
 
 use super::{UrlError, wrong};
 use crate::limits::BUCKETS_MAX;
 
-/// One of the buckets.
+/// One entry of the bucket list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ZonedUrl<'a> {
-    /// Whose brokers write there; `None`: everybody's.
+    /// The zone whose brokers prefer this bucket, or `None` if it is the only bucket.
     pub zone: Option<&'a str>,
-    /// For [`super::StorageUrl::parse`].
+    /// The unparsed URL, to be passed to [`super::StorageUrl::parse`].
     pub url: &'a str,
 }
 
-/// Splits the setting into its buckets, in the order of their numbers.
+/// Splits the config value into its buckets, in index order.
 ///
 /// # Errors
-/// An entry without a zone, a zone or a bucket named twice, or too many.
+/// [`UrlError`] if a list entry has no zone, a zone or a bucket appears twice, or there are too many buckets.
 pub fn split(text: &str) -> Result<Vec<ZonedUrl<'_>>, UrlError> {
     if !text.split_once("://").is_some_and(|(before, _)| before.contains('=')) {
         return Ok(vec![ZonedUrl { zone: None, url: text }]);
@@ -27,26 +28,31 @@ pub fn split(text: &str) -> Result<Vec<ZonedUrl<'_>>, UrlError> {
     for entry in text.split(',').map(str::trim) {
         let parts = entry.split_once('=').filter(|(zone, url)| !zone.contains("://") && url.contains("://"));
         let Some((zone, url)) = parts.filter(|(zone, _)| !zone.is_empty()) else {
-            return Err(wrong(format!("{entry:?} must be a zone and its bucket, as in az1=s3://bucket/prefix")));
+            return Err(wrong(format!("{entry:?} must be a zone=url pair, as in az1=s3://bucket/prefix")));
         };
         if buckets.iter().any(|bucket| bucket.zone == Some(zone)) {
-            return Err(wrong(format!("zone {zone} is named twice")));
+            return Err(wrong(format!("zone {zone} is specified twice")));
         }
         if let Some(other) = buckets.iter().find(|bucket| bucket.url == url) {
             let other = other.zone.unwrap_or("another zone");
             return Err(wrong(format!(
-                "zones {other} and {zone} name the same bucket; one for all is written without a zone"
+                "zones {other} and {zone} use the same bucket; to share one bucket, specify a single URL \
+                     without a zone"
             )));
         }
         buckets.push(ZonedUrl { zone: Some(zone), url });
     }
     if buckets.len() > BUCKETS_MAX {
-        return Err(wrong(format!("{} buckets, at most {BUCKETS_MAX} are possible", buckets.len())));
+        return Err(wrong(format!(
+            "{} buckets are configured, but at most {BUCKETS_MAX} are supported",
+            buckets.len()
+        )));
     }
     Ok(buckets)
 }
 
-/// Numbers of the buckets in the order in which a broker of `zone` would write to them: its own first.
+/// Returns the bucket indexes in the order in which a broker in `zone` tries them for uploads, starting with its own
+/// zone.
 #[must_use]
 pub fn write_order(buckets: &[ZonedUrl<'_>], zone: Option<&str>) -> Vec<u8> {
     let (own, others): (Vec<_>, Vec<_>) = (0..).zip(buckets).partition(|(_, bucket)| bucket.zone == zone);
@@ -58,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_url_is_the_only_bucket_whatever_stands_in_it() {
+    fn single_url_is_not_split() {
         for url in ["s3://bucket/a,b?region=x", "file:///mnt/a=b,c", "nonsense"] {
             assert_eq!(split(url), Ok(vec![ZonedUrl { zone: None, url }]));
             assert_eq!(write_order(&split(url).expect("read"), Some("az1")), [0]);
@@ -66,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_writes_to_the_bucket_of_its_zone_first() {
+    fn broker_prefers_bucket_of_its_own_zone() {
         let text = "az1=s3://one/p?region=x, az2=s3://two/p,az3=s3://three/p";
         let buckets = split(text).expect("read");
         assert_eq!(buckets[0], ZonedUrl { zone: Some("az1"), url: "s3://one/p?region=x" });
@@ -76,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_describe_the_problem() {
         let many: Vec<String> = (0..=BUCKETS_MAX).map(|number| format!("z{number}=s3://bucket{number}")).collect();
         let cases = [
             ("az1=s3://one,s3://two?region=x", "\"s3://two?region=x\" must be"),

@@ -86,7 +86,7 @@ fn a_bucket_without_keys_is_told_with_what_to_do() {
     let (tell, told) = mpsc::channel();
     thread::spawn(move || {
         let mut lines = said.lines().map_while(Result::ok);
-        lines.find(|line| line.contains("no keys for the bucket were found")).map(|line| tell.send(line))
+        lines.find(|line| line.contains("no AWS credentials found for the bucket")).map(|line| tell.send(line))
     });
     let told = told.recv_timeout(Duration::from_secs(60));
     child.kill().expect("it lives");

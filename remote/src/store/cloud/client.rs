@@ -1,7 +1,8 @@
-//! One attempt of each request, through the crate `object_store`.
+//! Executes single request attempts through the `object_store` crate.
 //!
-//! Path: a store thread → here → the crate → `wire` → HTTP. Two requests of ours may take several there, each counted: deletes,
-//! where the store takes one name or 256 at once, and a page of a listing far from any known mark.
+//! Two operations can take several HTTP requests, each of which is counted. A delete is split because the stores accept
+//! only 1 or 256 keys per request, and a listing reads several pages if no cached continuation token is close to its
+//! start key.
 
 use std::future::{Future, poll_fn};
 use std::ops::Range;
@@ -22,23 +23,23 @@ use crate::limits::LIST_NAMES_MAX;
 use crate::store::threads::Client;
 use crate::store::{CreateOnly, ListedObject, Listing, More, Put, StoreCounters, StoreError, Verb};
 
-/// How a listing is asked to go on.
+/// How a store resumes a listing.
 #[derive(Clone)]
 pub(super) enum Listings {
-    /// After any name.
+    /// The store can start listing after any key.
     GoOnAfterNames,
-    /// At the marks that earlier pages ended with.
+    /// The store can resume only from the continuation token of an earlier page.
     GoOnAtMarks(Arc<Mutex<Marks>>),
 }
 
-/// One client; belongs to one store thread.
+/// The GCS or Azure client of one store thread.
 pub(super) struct CloudClient<S> {
     store: Arc<S>,
     listings: Listings,
     counters: StoreCounters,
 }
 
-/// Objects, and the mark at which more follow.
+/// One page of objects, and the continuation token if more follow.
 type Page = (Vec<ListedObject>, Option<String>);
 
 impl<S: ObjectStore + PaginatedListStore> CloudClient<S> {
@@ -66,7 +67,7 @@ impl<S: ObjectStore + PaginatedListStore> CloudClient<S> {
         Ok((objects.collect(), page.page_token))
     }
 
-    /// Pages from the nearest mark on, until one has names behind `after`.
+    /// Reads pages, starting from the nearest cached token, until one contains keys after `after`.
     async fn page_at_marks(
         &self,
         marks: &Mutex<Marks>,
@@ -105,7 +106,7 @@ impl<S: ObjectStore + PaginatedListStore> Client for CloudClient<S> {
     async fn get(&self, key: ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
         let path = path_of(&key)?;
         let options = GetOptions { range: Some(GetRange::Bounded(range)), ..GetOptions::default() };
-        // That it is the whole range was seen on the wire.
+        // The HTTP layer verifies that the response covers the whole range.
         self.attempt(Verb::Get, async { self.store.get_opts(&path, options).await?.bytes().await }).await
     }
 
@@ -132,7 +133,7 @@ impl<S: ObjectStore + PaginatedListStore> Client for CloudClient<S> {
                 let mut from = PaginatedListOptions { offset, ..PaginatedListOptions::default() };
                 loop {
                     let (objects, next) = self.page(&prefix, from.clone()).await?;
-                    // A page without names would look like the end.
+                    // Skip empty pages, which the caller would mistake for the end of the listing.
                     if !objects.is_empty() || next.is_none() {
                         break (objects, next);
                     }
@@ -150,10 +151,10 @@ fn lock(marks: &Mutex<Marks>) -> MutexGuard<'_, Marks> {
 }
 
 fn path_of(key: &ObjectKey) -> Result<Path, StoreError> {
-    Path::parse(key.as_str()).map_err(|error| StoreError::Refused { why: format!("{key} cannot be a name: {error}") })
+    Path::parse(key.as_str()).map_err(|error| StoreError::Refused { why: format!("invalid object key {key}: {error}") })
 }
 
-/// Names to delete, as the crate wants them.
+/// Adapts the paths to delete to the `Stream` that `object_store` expects.
 struct Paths(std::vec::IntoIter<Path>);
 
 impl Stream for Paths {

@@ -1,35 +1,35 @@
-//! Where listings go on that cannot begin at a name. Pure.
+//! Caches continuation tokens for stores that cannot start a listing after a given key.
 //!
-//! Azure ends a page with a mark of its own, and the next page is asked for by that mark alone; callers here name the last object
-//! they saw. So the marks of recent pages are kept beside the names they stand behind.
-//! Invariant: a mark that is given stands at or before the place that is asked for, so nothing is left out.
+//! Azure resumes a listing only from an opaque token, whereas callers of the store pass the last key that they saw. The
+//! cache maps the last key of each recent page to its token. A returned token never points past the requested key, so
+//! no key is skipped.
 
 use std::collections::VecDeque;
 
 use crate::key::ObjectKey;
 use crate::limits::LIST_MARKS_MAX;
 
-/// Marks of recent pages, the oldest first.
+/// The continuation tokens of recent pages, oldest first.
 #[derive(Default)]
 pub(super) struct Marks(VecDeque<Mark>);
 
 struct Mark {
     prefix: String,
-    /// The last name before it.
+    /// The last key of the page that returned this token.
     last: ObjectKey,
     text: String,
 }
 
 impl Marks {
-    /// The last known mark of this listing that does not stand behind `after`, once: a mark that the store refuses is not tried
-    /// again.
+    /// Removes and returns the closest token at or before `after`. Removal ensures that a token that the store rejects
+    /// is not used again.
     pub(super) fn take(&mut self, prefix: &str, after: &ObjectKey) -> Option<String> {
         let marks = self.0.iter().enumerate().filter(|(_, mark)| mark.prefix == prefix && mark.last <= *after);
         let (place, _) = marks.max_by(|(_, one), (_, other)| one.last.cmp(&other.last))?;
         self.0.remove(place).map(|mark| mark.text)
     }
 
-    /// A page ended with `last`, and more follows at this mark.
+    /// Caches the token of a page whose last key is `last`.
     pub(super) fn keep(&mut self, prefix: &str, last: &ObjectKey, text: &str) {
         if self.0.len() >= LIST_MARKS_MAX {
             self.0.pop_front();
@@ -55,16 +55,16 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_goes_on_at_the_nearest_mark_before() {
+    fn returns_nearest_token_before_start_key() {
         let mut marks = marks(&["p/3", "p/1", "p/2"]);
         assert_eq!(take(&mut marks, "p/25").as_deref(), Some("behind p/2"));
-        assert_eq!(take(&mut marks, "p/25").as_deref(), Some("behind p/1"), "each is given once");
+        assert_eq!(take(&mut marks, "p/25").as_deref(), Some("behind p/1"), "each token is returned only once");
         assert_eq!(take(&mut marks, "p/0"), None);
-        assert_eq!(marks.take("q/", &ObjectKey::new("q/9")), None, "another listing");
+        assert_eq!(marks.take("q/", &ObjectKey::new("q/9")), None, "tokens of another prefix do not apply");
     }
 
     #[test]
-    fn the_oldest_mark_is_forgotten_at_the_bound() {
+    fn evicts_oldest_token_when_full() {
         let names: Vec<String> = (0..=LIST_MARKS_MAX).map(|number| format!("p/{number:05}")).collect();
         let mut marks = marks(&names.iter().map(String::as_str).collect::<Vec<_>>());
         assert_eq!(take(&mut marks, "p/00000"), None);

@@ -1,9 +1,10 @@
-//! Each HTTP request as it leaves: counted, and its answer sorted.
+//! The HTTP client underneath the `object_store` crate, which counts requests and classifies responses.
 //!
-//! Path: the crate `object_store`, which has signed → here → HTTP client. The crate tells little of what a store answered, so it is
-//! read here, and what the crate makes of it is not looked at.
-//! Invariant: a request to the bucket counts once, with the class of its answer, also when nobody waits for it any more. Requests
-//! for tokens go to other hosts and do not count: nobody bills them.
+//! The crate's errors expose few details of a response, so this layer classifies the raw response and its result takes
+//! precedence.
+//!
+//! Each request to the bucket is counted exactly once with its status class, even if the caller has stopped waiting.
+//! Token requests go to other hosts and are not counted, because they are not billed.
 
 use std::error::Error as _;
 use std::future::Future;
@@ -33,11 +34,11 @@ use crate::store::classify::{Failure, causes, classify, length_of_unsatisfied, p
 use crate::store::{StatusClass, StoreCounters, StoreError, Verb};
 
 tokio::task_local! {
-    /// What a request is sent for.
+    /// The attempt on whose behalf the current task sends HTTP requests.
     static ATTEMPT: Arc<Attempt>;
 }
 
-/// One call of the crate, and what became of its requests.
+/// One call into `object_store`, and the combined outcome of its HTTP requests.
 pub(super) struct Attempt {
     verb: Verb,
     counters: StoreCounters,
@@ -55,7 +56,7 @@ impl Attempt {
         Arc::new(Self { verb, counters, seen: Mutex::new(Seen::Nothing) })
     }
 
-    /// Waits for a call of the crate. What the store answered decides, not what the crate made of it.
+    /// Runs a call into `object_store`. A failure observed at the HTTP layer overrides the result of the call.
     pub(super) async fn carry_out<T>(
         self: Arc<Self>,
         call: impl Future<Output = object_store::Result<T>>,
@@ -68,7 +69,8 @@ impl Attempt {
             (Seen::Success, Err(error)) => Err(StoreError::BadReply { why: error.to_string() }),
             (Seen::Nothing, Err(error)) => Err(StoreError::Retry {
                 why: format!(
-                    "nothing was sent: {error}; look at the variables AZURE_… or GOOGLE_…, or at the identity of this machine"
+                    "failed to send the request: {error}; check the AZURE_* or GOOGLE_* environment \
+                         variables, or the identity of this instance"
                 ),
             }),
         }
@@ -77,7 +79,7 @@ impl Attempt {
     fn note(&self, outcome: Result<(), StoreError>) {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         match (&*seen, outcome) {
-            // The first failure is told. What is missing need not be deleted.
+            // Keep the first failure. Deleting an object that does not exist counts as success.
             (Seen::Failure(_), _) => {}
             (_, Err(StoreError::Missing)) if self.verb == Verb::Delete => *seen = Seen::Success,
             (_, Err(failure)) => *seen = Seen::Failure(failure),
@@ -86,7 +88,7 @@ impl Attempt {
     }
 }
 
-/// A request to the bucket; counts when it is dropped.
+/// A guard that counts a request to the bucket when it is dropped.
 struct Sent {
     attempt: Arc<Attempt>,
     class: StatusClass,
@@ -98,7 +100,7 @@ impl Drop for Sent {
     }
 }
 
-/// Makes HTTP clients for the crate.
+/// Creates HTTP clients for `object_store`.
 #[derive(Debug)]
 pub(super) struct Connector {
     bucket: Uri,
@@ -108,9 +110,9 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    /// For a bucket whose requests go to `service`.
+    /// Creates a connector for the bucket whose base URL is `service`.
     pub(super) fn new(service: &str, settings: &CloudSettings) -> io::Result<Self> {
-        let bucket = service.parse().map_err(|error| io::Error::other(format!("{service} is no URL: {error}")))?;
+        let bucket = service.parse().map_err(|error| io::Error::other(format!("invalid URL {service}: {error}")))?;
         let CloudSettings { connect_timeout, attempt_timeout, idle_timeout, .. } = *settings;
         Ok(Self { bucket, connect_timeout, attempt_timeout, idle_timeout })
     }
@@ -127,7 +129,7 @@ impl HttpConnector for Connector {
             source: format!("{error}; install ca-certificates").into(),
         })?;
         let connector = roots.https_or_http().enable_http1().wrap_connector(sockets);
-        // Stores close idle connections after a while; ours are gone before.
+        // Close idle connections before the store does.
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(self.idle_timeout)
@@ -149,9 +151,9 @@ impl HttpService for Wire {
         let is_for_bucket = request.uri().authority() == self.bucket.authority();
         let mut sent = is_for_bucket.then(|| Sent { attempt: ATTEMPT.get(), class: StatusClass::Unanswered });
         let asked = asked_range(&request);
-        // One limit over answer and body: a body that stalls is a failed attempt too.
+        // One timeout covers the headers and the body, so a stalled body also fails the attempt.
         let answer = timeout(self.limit, self.exchange(request, &mut sent)).await.unwrap_or_else(|_| {
-            let why = format!("no whole answer within {:?}", self.limit);
+            let why = format!("request timed out after {:?}", self.limit);
             Err(HttpError::new(HttpErrorKind::Timeout, io::Error::other(why)))
         });
         if let Some(sent) = &sent {
@@ -176,14 +178,14 @@ impl Wire {
     }
 }
 
-/// The part of an object that a request asks for.
+/// Parses the `Range` header of a request.
 fn asked_range(request: &HttpRequest) -> Option<Range<u64>> {
     let range = request.headers().get(RANGE)?.to_str().ok()?;
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
     Some(first.parse().ok()?..last.parse::<u64>().ok()? + 1)
 }
 
-/// What the answer of a bucket means.
+/// Classifies a response from the bucket, or the failure to receive one.
 fn sort(
     answer: &Result<(Parts, Bytes), HttpError>,
     class: StatusClass,
@@ -198,7 +200,7 @@ fn sort(
             };
             let is_cut = class == StatusClass::Success && error.kind() == HttpErrorKind::Interrupted;
             return Err(if is_cut {
-                StoreError::BadReply { why: format!("body broke off: {why}") }
+                StoreError::BadReply { why: format!("response body was interrupted: {why}") }
             } else {
                 StoreError::Unknown { why, is_late: error.kind() == HttpErrorKind::Timeout }
             });
@@ -219,7 +221,7 @@ fn sort(
     let body = String::from_utf8_lossy(body);
     let code = header("x-ms-error-code").or_else(|| xml_element(&body, "Code"));
     let text = xml_element(&body, "Message").or(head.status.canonical_reason()).unwrap_or_default();
-    // Azure's second line names the request.
+    // Drop the remaining lines of an Azure message, which identify the request.
     let text = text.lines().next().unwrap_or_default();
     Err(classify(Failure { status: Some(head.status.as_u16()), code, text }))
 }

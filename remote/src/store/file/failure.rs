@@ -1,34 +1,35 @@
-//! What an error of the file system means for the caller, and what a person can do about it. Pure.
+//! Maps file system errors to [`StoreError`]s with advice for the operator.
 //!
-//! Path: an [`io::Error`] and how far the attempt had come → [`StoreError`].
-//! Invariant: an error from before the object had its name says that nothing was changed; one from after says that nothing is
-//! known, since a volume that failed once may show the name or lose it.
+//! The mapping depends on how far a PUT has progressed. An error before the file is published under the object's name
+//! means that nothing changed. An error after that point means that the outcome is unknown, because a failing volume
+//! may or may not retain the name.
 
 use std::io;
 use std::path::Path;
 
 use crate::store::StoreError;
 
-/// An error before anything had the object's name.
+/// Maps an error that occurred before the object was published.
 pub(super) fn before(error: &io::Error, path: &Path) -> StoreError {
     let remedy = remedy(error);
     let why = format!("{}: {error}{remedy}", path.display());
     if is_lasting(error) { StoreError::Refused { why } } else { StoreError::Retry { why } }
 }
 
-/// An error of the call that gives the name: some say that it did not happen.
+/// Maps an error of the `link` or `rename` call that publishes the object. Only some errors prove that the call had no
+/// effect.
 pub(super) fn naming(error: &io::Error, path: &Path) -> StoreError {
     let did_nothing =
         matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::NotFound);
     if did_nothing || is_lasting(error) { before(error, path) } else { after(error, path) }
 }
 
-/// An error after the object had, or may have had, its name.
+/// Maps an error that occurred after the object was, or may have been, published.
 pub(super) fn after(error: &io::Error, path: &Path) -> StoreError {
     StoreError::Unknown { why: format!("{}: {error}{}", path.display(), remedy(error)), is_late: false }
 }
 
-/// An error of something that changes nothing.
+/// Maps an error of a read-only operation.
 pub(super) fn reading(error: &io::Error, path: &Path) -> StoreError {
     match error.kind() {
         io::ErrorKind::NotFound => StoreError::Missing,
@@ -36,29 +37,30 @@ pub(super) fn reading(error: &io::Error, path: &Path) -> StoreError {
     }
 }
 
-/// Whether the file system does not know what was asked of it. EPERM is what some say instead (FAT); a lack of rights is EACCES.
+/// Returns whether the file system does not support the operation. Some file systems, such as FAT, report this as
+/// `EPERM`; missing permissions are `EACCES`.
 pub(super) fn is_not_supported(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::Unsupported || error.raw_os_error() == Some(libc::EPERM)
 }
 
-/// Whether rights or settings are wrong.
+/// Returns whether the error is caused by permissions or configuration, so that a retry will not help.
 fn is_lasting(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidFilename, NotADirectory, PermissionDenied, ReadOnlyFilesystem};
     matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | InvalidFilename | NotADirectory)
 }
 
-/// What a person can do, as the end of a sentence.
+/// Returns advice for the operator as a suffix for the error message, or an empty string.
 pub(super) fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "; make room on the volume, enlarge it, or lower remote.wal.retention.ms"
+            "; free up space on the volume, enlarge it, or lower remote.wal.retention.ms"
         }
         io::ErrorKind::PermissionDenied => {
-            "; let the user of the broker write there (chown, or the rights of the share)"
+            "; give the broker's user write access (chown, or the permissions of the share)"
         }
-        io::ErrorKind::ReadOnlyFilesystem => "; mount the volume writable",
-        io::ErrorKind::NotFound => "; mount the volume and create the folder on it once, with mkdir",
-        io::ErrorKind::StaleNetworkFileHandle => "; mount the volume again",
+        io::ErrorKind::ReadOnlyFilesystem => "; remount the volume as writable",
+        io::ErrorKind::NotFound => "; mount the volume and create the directory on it with mkdir",
+        io::ErrorKind::StaleNetworkFileHandle => "; remount the volume",
         _ => "",
     }
 }
@@ -76,10 +78,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_person_can_mend_is_said() {
+    fn errors_include_path_and_operator_advice() {
         let cases = [
-            (libc::ENOSPC, "make room"),
-            (libc::EDQUOT, "make room"),
+            (libc::ENOSPC, "free up space"),
+            (libc::EDQUOT, "free up space"),
             (libc::EACCES, "chown"),
             (libc::EROFS, "writable"),
             (libc::ENOENT, "mount the volume"),
@@ -91,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_volume_may_pass_and_a_lack_of_rights_does_not() {
+    fn full_volume_is_retried_and_permission_error_is_not() {
         for judge in [before, naming] {
             assert!(matches!(judge(&error(libc::ENOSPC), path()), StoreError::Retry { .. }));
             assert!(matches!(judge(&error(libc::EACCES), path()), StoreError::Refused { .. }));
@@ -101,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_fails_while_the_name_is_given_leaves_the_outcome_unknown() {
+    fn io_error_during_or_after_publish_has_unknown_outcome() {
         for number in [libc::EIO, libc::ESTALE, libc::ETIMEDOUT] {
             assert!(matches!(naming(&error(number), path()), StoreError::Unknown { .. }), "{number}");
         }
@@ -111,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn file_systems_without_links_are_told_from_a_lack_of_rights() {
+    fn distinguishes_unsupported_links_from_permission_error() {
         for number in [libc::EPERM, libc::EOPNOTSUPP, libc::ENOSYS] {
             assert!(is_not_supported(&error(number)), "{number}");
         }

@@ -28,12 +28,12 @@ impl Folder {
         Volume::open(&self.0).unwrap()
     }
 
-    /// With links, and as on a file system that has none.
+    /// Returns one volume that uses hard links and one that behaves as if they were unsupported.
     fn both(&self) -> [Volume; 2] {
         [self.volume(), self.volume().without_links()]
     }
 
-    /// Every file below, by its path in the folder.
+    /// Returns the relative paths of all files in the directory tree, sorted.
     fn files(&self) -> Vec<String> {
         fn collect(folder: &Path, root: &Path, found: &mut Vec<String>) {
             for entry in fs::read_dir(folder).unwrap() {
@@ -63,7 +63,7 @@ fn key(name: &str) -> ObjectKey {
 }
 
 fn put(name: &str, body: &[u8], create_only: CreateOnly) -> Put {
-    // In two parts with an empty one between them.
+    // Split the body into two parts with an empty part between them.
     let (one, two) = body.split_at(body.len() / 2);
     let parts = [one, &[], two].map(Bytes::copy_from_slice).to_vec();
     Put { key: key(name), parts, create_only }
@@ -74,7 +74,7 @@ fn names(listing: &Listing) -> Vec<&str> {
 }
 
 #[test]
-fn an_object_is_made_once_replaced_read_and_deleted_with_and_without_links() {
+fn creates_replaces_reads_and_deletes_with_and_without_hard_links() {
     let folder = Folder::new();
     for (number, volume) in folder.both().into_iter().enumerate() {
         let name = format!("p/wal/{number}");
@@ -91,11 +91,11 @@ fn an_object_is_made_once_replaced_read_and_deleted_with_and_without_links() {
         volume.delete(&[key(&name)]).unwrap();
     }
     assert_eq!(folder.files(), Vec::<String>::new());
-    assert_eq!(fs::read_dir(&folder.0).unwrap().count(), 0, "empty folders go");
+    assert_eq!(fs::read_dir(&folder.0).unwrap().count(), 0, "empty directories must be removed");
 }
 
 #[test]
-fn one_of_eight_racing_writers_wins_and_what_it_wrote_is_whole() {
+fn exactly_one_of_eight_racing_writers_wins() {
     let folder = Folder::new();
     for volumes in [[folder.volume(), folder.volume()], [folder.volume(), folder.volume()].map(Volume::without_links)] {
         for round in 0..50 {
@@ -126,7 +126,7 @@ fn one_of_eight_racing_writers_wins_and_what_it_wrote_is_whole() {
 }
 
 #[test]
-fn a_folder_that_is_taken_away_while_another_writes_into_it_is_made_again() {
+fn recreates_directory_removed_during_concurrent_put() {
     let folder = Folder::new();
     let (one, two) = (folder.volume(), folder.volume());
     std::thread::scope(|scope| {
@@ -146,7 +146,7 @@ fn a_folder_that_is_taken_away_while_another_writes_into_it_is_made_again() {
 }
 
 #[test]
-fn no_name_leaves_the_folder_and_a_link_in_it_leads_nowhere() {
+fn keys_cannot_escape_root_and_symlinks_are_not_followed() {
     let folder = Folder::new();
     let inner = folder.0.join("bucket");
     fs::create_dir(&inner).unwrap();
@@ -155,7 +155,7 @@ fn no_name_leaves_the_folder_and_a_link_in_it_leads_nowhere() {
         volume.put(&put(name, b"body", CreateOnly::Yes)).unwrap();
         assert_eq!(volume.get(&key(name), 0..4).unwrap(), "body", "{name}");
     }
-    assert_eq!(fs::read_dir(&folder.0).unwrap().count(), 1, "all of it lies in the bucket");
+    assert_eq!(fs::read_dir(&folder.0).unwrap().count(), 1, "all files must be inside the root directory");
     assert_eq!(volume.list("", None).unwrap().objects.len(), 8);
     let too_long = volume.put(&put(&"x".repeat(300), b"body", CreateOnly::Yes));
     assert!(matches!(too_long, Err(StoreError::Refused { .. })), "{too_long:?}");
@@ -168,7 +168,7 @@ fn no_name_leaves_the_folder_and_a_link_in_it_leads_nowhere() {
 }
 
 #[test]
-fn what_a_crashed_writer_left_is_no_object_and_goes_with_age() {
+fn temp_files_are_not_listed_and_are_removed_when_stale() {
     let folder = Folder::new();
     let volume = folder.volume();
     volume.put(&put("p/1", b"body", CreateOnly::Yes)).unwrap();
@@ -180,19 +180,19 @@ fn what_a_crashed_writer_left_is_no_object_and_goes_with_age() {
     fs::File::options().write(true).open(&old).unwrap().set_modified(long_ago).unwrap();
     assert_eq!(names(&volume.list("p/", None).unwrap()), ["p/1"]);
     assert!(!old.exists() && young.exists());
-    // The name of a writer that may yet rename is not given away.
+    // A recent claim blocks the key, because its writer may still rename its file.
     let volume = volume.without_links();
     fs::write(folder.0.join("p/.claim=2"), b"").unwrap();
     assert_eq!(volume.put(&put("p/2", b"body", CreateOnly::Yes)), Err(StoreError::Exists));
     assert_eq!(names(&volume.list("p/", None).unwrap()), ["p/1"]);
-    // Nor is one whose object was made with links.
+    // An object that was created with a hard link blocks its key too, although it has no claim.
     assert_eq!(volume.put(&put("p/1", b"other", CreateOnly::Yes)), Err(StoreError::Exists));
     volume.delete(&[key("p/1")]).unwrap();
     volume.put(&put("p/1", b"other", CreateOnly::Yes)).unwrap();
 }
 
 #[test]
-fn the_name_of_a_writer_that_crashed_between_claim_and_rename_is_free_when_it_cannot_rename_any_more() {
+fn claim_of_crashed_writer_is_released_when_stale() {
     let folder = Folder::new();
     let volume = folder.volume().without_links();
     volume.put(&put("p/1", b"body", CreateOnly::Yes)).unwrap();
@@ -206,12 +206,12 @@ fn the_name_of_a_writer_that_crashed_between_claim_and_rename_is_free_when_it_ca
     }
     assert_eq!(volume.put(&put("p/2", b"seal", CreateOnly::Yes)), Err(StoreError::Exists));
     assert_eq!(names(&volume.list("p/", None).unwrap()), ["p/1"]);
-    assert_eq!(folder.files(), ["p/.claim=1", "p/=1"], "the claim of an object stays");
+    assert_eq!(folder.files(), ["p/.claim=1", "p/=1"], "the claim of an existing object must be kept");
     volume.put(&put("p/2", b"seal", CreateOnly::Yes)).unwrap();
 }
 
 #[test]
-fn names_come_in_the_order_of_their_bytes_whatever_folders_they_lie_in() {
+fn lists_keys_in_byte_order_across_directories() {
     let folder = Folder::new();
     let volume = folder.volume();
     let mut all = ["a", "a-b", "a/b", "a/b/c", "a0", "b/1", "b/10", "b/2", "B"];
@@ -231,7 +231,7 @@ fn names_come_in_the_order_of_their_bytes_whatever_folders_they_lie_in() {
 }
 
 #[test]
-fn pages_go_on_where_the_one_before_ended_whatever_happens_between_them() {
+fn pagination_continues_correctly_despite_concurrent_deletes() {
     let folder = Folder::new();
     let volume = folder.volume();
     let name = |number: usize| format!("p/{number:05}");
@@ -246,28 +246,28 @@ fn pages_go_on_where_the_one_before_ended_whatever_happens_between_them() {
     assert!(now.abs_diff(u128::try_from(first.objects[0].modified_ms).unwrap()) < 600_000);
     let last = key(&name(LIST_NAMES_MAX - 1));
     assert_eq!(first.objects[LIST_NAMES_MAX - 1].key, last);
-    // All of the second page is deleted: the page after it comes instead.
+    // Delete the whole second page. The listing must return the third page instead.
     let gone: Vec<_> = (LIST_NAMES_MAX..2 * LIST_NAMES_MAX).map(|number| key(&name(number))).collect();
     volume.delete(&gone).unwrap();
     let second = volume.list("p/", Some(&last)).unwrap();
     assert_eq!((second.objects.len(), second.more), (500, More::No));
-    // The walk is used up; asked again, another begins.
+    // The cached walk has been consumed, so repeating the request starts a new one.
     assert_eq!(volume.list("p/", Some(&last)).unwrap(), second);
     volume.list("p/", None).unwrap();
-    assert_eq!(volume.list("p", Some(&last)).unwrap(), second, "another prefix has a walk of its own");
+    assert_eq!(volume.list("p", Some(&last)).unwrap(), second, "a different prefix must use its own walk");
 }
 
 #[test]
-fn a_folder_that_is_not_there_is_refused_with_what_to_do() {
+fn missing_root_directory_fails_with_operator_advice() {
     let folder = Folder::new();
     let refused = |path: &Path| Volume::open(path).err().unwrap().to_string();
     let missing = folder.0.join("none");
     let said = refused(&missing);
     assert!(said.contains("none") && said.contains("mount the volume") && said.contains("mkdir"), "{said}");
-    assert!(!missing.exists(), "it is not made: the volume may not be mounted");
+    assert!(!missing.exists(), "the root must not be created, because the volume may not be mounted");
     fs::write(folder.0.join("file"), b"").unwrap();
     assert!(refused(&folder.0.join("file")).contains("not a directory"));
-    // Gone later: nothing is missing, the bucket is.
+    // If the root disappears later, requests must report that instead of a missing object.
     let inner = folder.0.join("inner");
     fs::create_dir(&inner).unwrap();
     let volume = Volume::open(&inner).unwrap();
@@ -282,12 +282,12 @@ fn a_folder_that_is_not_there_is_refused_with_what_to_do() {
 }
 
 #[test]
-fn a_call_that_hangs_is_an_unknown_outcome_and_the_others_go_on() {
+fn blocked_call_times_out_without_affecting_other_calls() {
     let folder = Folder::new();
     let FileSettings { threads, .. } = FileSettings::new(FileUrl { folder: folder.0.clone() });
     let settings = FileSettings { folder: folder.0.clone(), threads, attempt_timeout: Duration::from_millis(200) };
     let store = open(&settings).unwrap();
-    // Opening a pipe waits for its other end.
+    // Opening a FIFO blocks until its other end is opened.
     let pipe = folder.0.join("=pipe");
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -306,6 +306,6 @@ fn a_call_that_hangs_is_an_unknown_outcome_and_the_others_go_on() {
     assert_eq!((counts.of(Verb::Put, StatusClass::Success), counts.of(Verb::Put, StatusClass::ClientError)), (1, 1));
     assert_eq!((counts.attempts(Verb::Get), counts.attempts(Verb::List), counts.attempts(Verb::Delete)), (3, 1, 1));
     assert_eq!((counts.sent_bytes, counts.received_bytes), (8, 4));
-    // Lets the call that hangs end, and with it the store's thread.
+    // Unblock the pending call, so that the store thread can exit.
     drop(fs::File::options().write(true).open(&pipe).unwrap());
 }

@@ -1,14 +1,16 @@
-//! What is done on the file system, by blocking calls.
+//! Implements the file store's operations with blocking file system calls.
 //!
 //! ```text
-//! <folder>/<parts of the key>/=<last part>             an object, named by `crate::path`
-//! <folder>/<parts of the key>/.new-<random>-<number>   bytes on their way
-//! <folder>/<parts of the key>/.claim=<last part>       only where the file system has no links: who may make the object
+//! <root>/<key components>/=<last component>         an object
+//! <root>/<key components>/.new-<random>-<number>    a temporary file that is being written
+//! <root>/<key components>/.claim=<last component>   the exclusive right to create the object
 //! ```
-//! A put writes and syncs a new file and then gives it the object's name: by `link`, which fails if the name is taken; where there
-//! are no links, by creating the claim (`O_EXCL`) and renaming after. A claim stays as long as its object. One whose writer crashed
-//! before the rename goes with age, after the bytes that were to be renamed: a name is never given away twice.
-//! Invariant: only `put` gives names, and whatever has an object's name is whole.
+//! A PUT writes and syncs a temporary file and then publishes it under the object's name, so an object is never visible
+//! partially. A create-only PUT publishes with `link`, which fails if the name exists. On file systems without hard
+//! links, it creates a claim file with `O_EXCL` and then renames the temporary file.
+//!
+//! A claim lives as long as its object. If a writer crashes before the rename, its stale temporary file is removed
+//! first and its claim afterwards, so two writers can never both publish under one name.
 
 use std::collections::HashSet;
 use std::fs::{self, File, OpenOptions};
@@ -31,39 +33,39 @@ use crate::path::path_of;
 use crate::store::walks::Walks;
 use crate::store::{CreateOnly, ListedObject, Listing, More, Put, StoreError};
 
-/// What names of files on their way begin with.
+/// The name prefix of temporary files.
 pub(super) const NEW: &str = ".new-";
 pub(super) const CLAIM: &str = ".claim";
 
-/// A file on its way that has not grown for so long was left by a writer that crashed. One that only slept finds its file gone and
-/// fails, before it has changed anything.
+/// The age after which a temporary file is assumed to belong to a crashed writer. A writer that was merely paused finds
+/// its file deleted and fails without having changed anything.
 const LEFT_AFTER: Duration = Duration::from_secs(3600);
 
-/// A folder may be taken away, being empty, between its making and the first file in it, again and again.
+/// How often to retry creating a directory. A concurrent delete can repeatedly remove it while it is still empty.
 const FOLDER_TRIES: usize = 100;
 
-/// Parts that go to one write call.
+/// The maximum number of buffers in one vectored write.
 const PARTS_AT_ONCE: usize = 256;
 
-/// A folder that is a bucket.
+/// A root directory that serves as a bucket.
 pub(super) struct Volume {
     folder: PathBuf,
-    /// Tells the files of this process from those of others.
+    /// A random value that distinguishes this process's temporary files from those of other processes.
     mark: u64,
     next_new: AtomicU64,
     has_links: AtomicBool,
-    /// Folders whose names are known to outlive a power loss.
+    /// The directories whose entries are known to be durable.
     synced: Mutex<HashSet<PathBuf>>,
     walks: Walks<Walk>,
-    /// Held open: a volume in use cannot be unmounted by mistake.
+    /// The root directory is kept open so that the volume cannot be unmounted by mistake while it is in use.
     _held: File,
 }
 
 impl Volume {
-    /// Looks whether the folder can be used.
+    /// Opens the root directory and checks that it is writable.
     pub(super) fn open(folder: &Path) -> io::Result<Self> {
         let tell = |error: &io::Error| {
-            let text = format!("the bucket's folder {}: {error}{}", folder.display(), failure::remedy(error));
+            let text = format!("cannot use bucket directory {}: {error}{}", folder.display(), failure::remedy(error));
             io::Error::new(error.kind(), text)
         };
         let held = File::open(folder).map_err(|error| tell(&error))?;
@@ -80,7 +82,7 @@ impl Volume {
             _held: held,
         };
         match volume.create_new(folder) {
-            // Rights do not mend themselves; a volume that is full may.
+            // A permission error is permanent, whereas other errors, such as a full volume, may be temporary.
             Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {
                 Err(tell(&error))
             }
@@ -92,36 +94,37 @@ impl Volume {
         &self.folder
     }
 
-    /// As on a file system without links.
+    /// Makes the volume behave as if the file system did not support hard links.
     #[cfg(test)]
     pub(super) fn without_links(self) -> Self {
         Self { has_links: AtomicBool::new(false), ..self }
     }
 
     fn path(&self, key: &ObjectKey) -> Result<PathBuf, StoreError> {
-        let refused = || StoreError::Refused { why: format!("a part of the name {key} is too long for a file") };
+        let refused = || StoreError::Refused { why: format!("a component of key {key} is too long for a file name") };
         Ok(self.folder.join(path_of(key.as_str()).ok_or_else(refused)?))
     }
 
     pub(super) fn put(&self, put: &Put) -> Result<(), StoreError> {
         let path = self.path(&put.key)?;
-        let folder = path.parent().expect("an object lies in a folder");
+        let folder = path.parent().expect("an object path has a parent directory");
         let new = self.write_new(folder, &put.parts).map_err(|error| failure::before(&error, &path))?;
         match put.create_only {
             CreateOnly::No => fs::rename(&new.path, &path).map_err(|error| failure::naming(&error, &path))?,
             CreateOnly::Yes => self.create(&new, &path)?,
         }
-        // Before the sync, which then covers that the other name is gone.
+        // Remove the temporary name first, so that the directory sync makes the removal durable too.
         drop(new);
         sync_folder(folder).map_err(|error| failure::after(&error, &path))
     }
 
-    /// Gives the file its name if that is free.
+    /// Publishes the temporary file at `path` unless that name already exists.
     fn create(&self, new: &NewFile, path: &Path) -> Result<(), StoreError> {
         if self.has_links.load(Ordering::Relaxed) {
             match fs::hard_link(&new.path, path) {
                 Ok(()) => return Ok(()),
-                // A network file system may carry out a call, lose the answer and try again: then the name is ours.
+                // A network file system may execute the call, lose the response and retry. The link count shows whether
+                // the existing name is ours.
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                     let names = new.file.metadata().map_err(|error| failure::after(&error, path))?.nlink();
                     return if names > 1 { Ok(()) } else { Err(StoreError::Exists) };
@@ -141,7 +144,7 @@ impl Volume {
             Err(error) => return Err(failure::before(&error, &claim)),
         }
         let outcome = match fs::symlink_metadata(path) {
-            // Replaced objects and those of a time with links have no claim.
+            // An object has no claim if it was written with a hard link or by an unconditional PUT.
             Ok(_) => Err(StoreError::Exists),
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 fs::rename(&new.path, path).map_err(|error| failure::naming(&error, path))
@@ -149,13 +152,13 @@ impl Volume {
             Err(error) => Err(failure::before(&error, path)),
         };
         if !matches!(outcome, Ok(()) | Err(StoreError::Unknown { .. })) {
-            // The name was not used; if this fails it stays out of use.
+            // Release the unused claim. If this fails, the key stays blocked.
             let _ = fs::remove_file(&claim);
         }
         outcome
     }
 
-    /// A file beside the object's place, with its bytes, synced.
+    /// Writes `parts` to a new temporary file in the object's directory and syncs it.
     fn write_new(&self, folder: &Path, parts: &[Bytes]) -> io::Result<NewFile> {
         let mut tries = 0;
         let mut new = loop {
@@ -182,19 +185,20 @@ impl Volume {
         Ok(NewFile { file, path })
     }
 
-    /// Makes the folder so that it outlives a power loss. Cost: one sync per level, once per folder and process.
+    /// Creates a directory and its ancestors durably. This takes one sync per level the first time that a process uses
+    /// the directory.
     fn make_folder(&self, folder: &Path) -> io::Result<()> {
         if self.synced().contains(folder) {
             return Ok(());
         }
-        let below = folder.strip_prefix(&self.folder).expect("objects lie below the bucket's folder");
+        let below = folder.strip_prefix(&self.folder).expect("object paths are under the root directory");
         let mut at = self.folder.clone();
         for part in below {
             let parent = at.clone();
             at.push(part);
             match fs::create_dir(&at) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-                // Also where another made it: that one may not have synced it yet.
+                // Sync even if the directory already exists, because its creator may not have synced it yet.
                 _ => sync_folder(&parent)?,
             }
         }
@@ -216,7 +220,7 @@ impl Volume {
 
     pub(super) fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
         let path = self.path(key)?;
-        // A link that somebody laid there leads nowhere.
+        // Do not follow symbolic links, which could point outside the root directory.
         let opened = OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW).open(&path);
         let file = opened.map_err(|error| self.missing_or(&error, &path))?;
         let length = file.metadata().map_err(|error| failure::reading(&error, &path))?.len();
@@ -224,13 +228,13 @@ impl Volume {
             return Err(StoreError::OutOfRange { asked: range.end, length: Some(length) });
         }
         let wanted = usize::try_from(range.end - range.start)
-            .map_err(|_| StoreError::BadReply { why: format!("{range:?} does not fit memory") })?;
+            .map_err(|_| StoreError::BadReply { why: format!("range {range:?} is too large to fit in memory") })?;
         let mut bytes = BytesMut::zeroed(wanted);
         file.read_exact_at(&mut bytes, range.start).map_err(|error| failure::reading(&error, &path))?;
         Ok(bytes.freeze())
     }
 
-    /// An object is missing only if its bucket is not.
+    /// Maps a read error. An object is reported as not found only if the root directory still exists.
     fn missing_or(&self, error: &io::Error, path: &Path) -> StoreError {
         match failure::reading(error, path) {
             StoreError::Missing if !self.folder.is_dir() => failure::before(error, &self.folder),
@@ -242,7 +246,7 @@ impl Volume {
         let mut outcome = Ok(());
         for key in keys {
             let path = self.path(key)?;
-            // The object first: as long as it stands its claim may not be had.
+            // Delete the object before its claim, so that nobody can claim the key while the object exists.
             for file in [&path, &claim_of(&path)] {
                 match fs::remove_file(file) {
                     Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -251,15 +255,15 @@ impl Volume {
                     _ => {}
                 }
             }
-            self.remove_empty(path.parent().expect("an object lies in a folder"));
+            self.remove_empty(path.parent().expect("an object path has a parent directory"));
         }
         outcome
     }
 
-    /// Takes empty folders away, from here up.
+    /// Removes the directory and its ancestors below the root, as long as they are empty.
     fn remove_empty(&self, folder: &Path) {
         for folder in folder.ancestors().take_while(|folder| *folder != self.folder) {
-            // Before it goes: whoever makes it anew syncs it.
+            // A removed directory must leave the synced set, so that it is synced again when it is recreated.
             if fs::remove_dir(folder).is_err() {
                 return;
             }
@@ -279,14 +283,14 @@ impl Volume {
             while objects.len() < LIST_NAMES_MAX
                 && let Some(name) = walk.next()
             {
-                // One that was deleted meanwhile is not listed.
+                // Objects that were deleted after the walk are skipped.
                 objects.extend(self.look(&name)?);
                 last = Some(name);
             }
             if !objects.is_empty() || walk.is_over() {
                 break;
             }
-            // A page without names would look like the end.
+            // Keep walking, because the caller would mistake an empty page for the end of the listing.
             walk = self.walk(prefix, last.as_deref()).map_err(|error| failure::before(&error, &self.folder))?;
         }
         let more = if walk.is_over() { More::No } else { More::Yes };
@@ -308,31 +312,33 @@ impl Volume {
         Ok(Some(ListedObject { key, length: metadata.len(), modified_ms }))
     }
 
-    /// Removes what a crashed writer left: a file on its way, or the claim of an object that it did not make any more.
+    /// Removes a temporary file or an unused claim if a crashed writer left it behind.
     fn sweep(&self, left: &Path) {
         let is_left = match claimed_by(left) {
             Some(object) => is_void(left, &object).unwrap_or(false),
             None => is_old(left),
         };
         if is_left && fs::remove_file(left).is_ok() {
-            self.remove_empty(left.parent().expect("a file lies in a folder"));
+            self.remove_empty(left.parent().expect("a file path has a parent directory"));
         }
     }
 }
 
-/// Whether its writer must have crashed.
+/// Returns whether the file is old enough that its writer is assumed to have crashed.
 fn is_old(left: &Path) -> bool {
     let age = fs::symlink_metadata(left).and_then(|metadata| metadata.modified()).map(|at| at.elapsed());
     age.is_ok_and(|age| age.is_ok_and(|age| age > LEFT_AFTER))
 }
 
-/// Whether the object of a claim is not there and cannot come any more. What its writer would rename is older than the claim: all that is
-/// so old goes first.
+/// Returns whether the claimed object does not exist and can no longer be published.
+///
+/// The writer's temporary file is older than its claim, so deleting all stale temporary files first guarantees that a
+/// late rename fails.
 fn is_void(claim: &Path, object: &Path) -> io::Result<bool> {
     if fs::exists(object)? || !is_old(claim) {
         return Ok(false);
     }
-    for entry in fs::read_dir(claim.parent().expect("a file lies in a folder"))? {
+    for entry in fs::read_dir(claim.parent().expect("a file path has a parent directory"))? {
         let entry = entry?;
         let is_new = entry.file_name().to_str().is_some_and(|name| name.starts_with(NEW));
         if is_new && is_old(&entry.path()) {
@@ -342,11 +348,11 @@ fn is_void(claim: &Path, object: &Path) -> io::Result<bool> {
             }
         }
     }
-    // It may have been renamed just before.
+    // The writer may have renamed its file just before the stale files were deleted.
     Ok(!fs::exists(object)?)
 }
 
-/// A file on its way; its own name goes when this does, and an object's name stays.
+/// A temporary file. Dropping it removes the temporary name but not a published one.
 struct NewFile {
     file: File,
     path: PathBuf,
@@ -354,18 +360,18 @@ struct NewFile {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        // Renamed already, or swept by whoever lists this folder later.
+        // On failure, the file was either renamed already or will be removed by a later listing.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// The claim of the object at `path`.
+/// Returns the path of the claim file for the object at `path`.
 fn claim_of(path: &Path) -> PathBuf {
-    let name = path.file_name().and_then(|name| name.to_str()).expect("names of objects are ascii");
+    let name = path.file_name().and_then(|name| name.to_str()).expect("encoded object names are ASCII");
     path.with_file_name(format!("{CLAIM}{name}"))
 }
 
-/// The object whose claim this is; `None`: it is no claim.
+/// Returns the path of the object that a claim file refers to, or `None` if `path` is not a claim.
 fn claimed_by(path: &Path) -> Option<PathBuf> {
     let name = path.file_name()?.to_str()?.strip_prefix(CLAIM)?;
     Some(path.with_file_name(name))
@@ -376,7 +382,7 @@ fn sync_folder(folder: &Path) -> io::Result<()> {
 }
 
 fn write_all(file: &mut File, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
-    // Empty ones in front would look like a file that takes nothing.
+    // Skip leading empty slices, because a write of zero bytes would be mistaken for `WriteZero`.
     IoSlice::advance_slices(&mut slices, 0);
     while !slices.is_empty() {
         match file.write_vectored(slices) {

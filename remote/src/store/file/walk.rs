@@ -1,9 +1,9 @@
-//! Names below a folder, in order.
+//! Walks a directory tree and returns object keys in sorted order.
 //!
-//! A page of a listing asks for 1000 names of a folder that may hold many more, and a folder can only be read whole and in no
-//! order. So one walk reads and sorts once, and the pages that follow go on with it ([`crate::store::walks`]).
-//! Invariant: names come in the order of their bytes, as from S3; a name that stood when the first page was asked for, and still
-//! does, is on one of the pages.
+//! A directory can only be read in full and in arbitrary order, but a page needs just 1,000 keys. One walk therefore
+//! reads and sorts the keys once, and later pages continue from its result.
+//!
+//! Keys are returned in byte order, as in S3. A key that exists throughout a listing appears on one of its pages.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use super::volume::{CLAIM, NEW};
 use crate::limits::WALK_NAMES_MAX;
 use crate::path::{Part, part_of};
 
-/// Names that were found and not yet listed.
+/// The keys that a walk has found and that have not been returned yet.
 pub(super) struct Walk {
     names: VecDeque<String>,
-    /// Whether there are names behind the last one here.
+    /// Whether more keys exist beyond the buffered ones.
     is_cut: bool,
 }
 
@@ -25,18 +25,19 @@ impl Walk {
         self.names.pop_front()
     }
 
-    /// Whether a page that follows can take something from it.
+    /// Returns whether buffered keys remain for another page.
     pub(super) fn holds_more(&self) -> bool {
         !self.names.is_empty()
     }
 
-    /// Whether nothing follows.
+    /// Returns whether the listing is complete.
     pub(super) fn is_over(&self) -> bool {
         self.names.is_empty() && !self.is_cut
     }
 }
 
-/// Finds names that begin with `prefix` and follow `after`. `left` is told of files on their way, and of claims.
+/// Collects the keys that start with `prefix` and sort after `after`. Calls `on_leftover` for each temporary file and
+/// claim.
 pub(super) fn walk(folder: &Path, prefix: &str, after: Option<&str>, left: impl Fn(&Path)) -> io::Result<Walk> {
     let mut found = Found { prefix, after, names: VecDeque::new(), is_cut: false, left: &left };
     found.read(folder, "")?;
@@ -58,24 +59,25 @@ enum Child {
 }
 
 impl Found<'_> {
-    /// Reads the folder whose objects begin with `above`.
+    /// Recursively reads a directory whose keys start with `above`.
     fn read(&mut self, folder: &Path, above: &str) -> io::Result<()> {
         let mut children = Vec::new();
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
             let name = entry.file_name();
             let Some(name) = name.to_str() else { continue };
-            // Network file systems ask for it anew, and a file on its way may have its name by now.
+            // Network file systems need an extra call for the file type, and a temporary file may have been renamed by
+            // then.
             let Some(kind) = if_there(entry.file_type())? else { continue };
             let (name, child) = match part_of(name) {
-                // A folder sorts by its slash: every name in it has one there.
+                // A directory sorts with a trailing slash, like all keys inside it.
                 Some(Part::Folder(part)) if kind.is_dir() => (format!("{above}{part}/"), Child::Folder(entry.path())),
                 Some(Part::Object(part)) if kind.is_file() => (format!("{above}{part}"), Child::Object),
                 _ => {
                     if name.starts_with(NEW) || name.starts_with(CLAIM) {
                         (self.left)(&entry.path());
                     }
-                    // The rest is somebody else's.
+                    // Any other file does not belong to the store.
                     continue;
                 }
             };
@@ -92,7 +94,7 @@ impl Found<'_> {
             match child {
                 Child::Object => self.names.push_back(name),
                 Child::Folder(inner) => {
-                    // One that was empty may have been taken away meanwhile.
+                    // An empty directory may have been removed concurrently.
                     if_there(self.read(&inner, &name))?;
                 }
             }
@@ -100,7 +102,7 @@ impl Found<'_> {
         Ok(())
     }
 
-    /// Whether an object of this name, or one in a folder of it, is asked for.
+    /// Returns whether the object, or any key in the directory, can match the listing.
     fn may_hold(&self, name: &str, child: &Child) -> bool {
         let is_above = |asked: &str| *child != Child::Object && asked.starts_with(name);
         let fits = name.starts_with(self.prefix) || is_above(self.prefix);
@@ -108,7 +110,7 @@ impl Found<'_> {
     }
 }
 
-/// `None`: it went after its name was read. That says nothing of what lies beside it.
+/// Maps `NotFound` to `None`, so that an entry that was removed concurrently does not abort the walk.
 fn if_there<T>(found: io::Result<T>) -> io::Result<Option<T>> {
     match found {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -121,10 +123,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_goes_while_its_folder_is_read_hides_no_other() {
+    fn concurrently_removed_entry_does_not_abort_walk() {
         let gone = if_there::<()>(Err(io::ErrorKind::NotFound.into()));
         assert!(matches!(gone, Ok(None)), "{gone:?}");
         assert!(matches!(if_there(Ok(1)), Ok(Some(1))));
-        assert!(if_there::<()>(Err(io::ErrorKind::PermissionDenied.into())).is_err(), "names may be missing");
+        assert!(
+            if_there::<()>(Err(io::ErrorKind::PermissionDenied.into())).is_err(),
+            "other errors could hide keys and must fail the walk"
+        );
     }
 }

@@ -1,6 +1,4 @@
-//! A request body of several lent ranges, sent as they are.
-//!
-//! Path: [`crate::store::Put::parts`] → HTTP client. Cost: one reference count per part and attempt; nothing is joined.
+//! An HTTP request body that streams several shared buffers without concatenating or copying them.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -11,7 +9,7 @@ use aws_sdk_s3::primitives::SdkBody;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 
-/// The body of one attempt; can be made again for another.
+/// Creates a body that the SDK can recreate if it sends the request again.
 pub(super) fn lent_body(parts: Vec<Bytes>) -> SdkBody {
     let parts: Arc<[Bytes]> = parts.into();
     SdkBody::retryable(move || {

@@ -1,10 +1,11 @@
-//! One attempt of each request, through the AWS SDK.
+//! Executes single request attempts through the AWS SDK.
 //!
-//! Path: a store thread → here → HTTP. The SDK's own retries are off: one call is one attempt and is counted once.
-//! The SDK signs each attempt anew, with the store's time as the last answer told it, so a wrong host clock costs one
-//! refused attempt. Payloads are signed, or told with a checksum, only where the URL asks for it: objects have checksums of their own.
-//! Where a store does not delete many names with one request each name takes one, and each is counted.
-//! For a bucket of S3 Express it begins a session every five minutes; that request is its own, and not counted.
+//! SDK retries are disabled, so each HTTP request is counted once. If a store does not support batch deletes, each key
+//! takes its own counted request. The `CreateSession` request that the SDK sends to S3 Express every five minutes is
+//! not counted.
+//!
+//! The SDK corrects its signing time from the previous response, so a skewed host clock costs one rejected attempt.
+//! Payloads are signed or checksummed only if the URL enables it, because objects contain their own checksums.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,23 +44,23 @@ use crate::store::walks::Walks;
 use crate::store::{CreateOnly, ListedObject, Listing, More, Put, StatusClass, StoreCounters, StoreError, Verb};
 use crate::url::Addressing;
 
-/// Raw response of the SDK.
+/// The raw HTTP response attached to an SDK error.
 type RawResponse = aws_sdk_s3::config::http::HttpResponse;
 
-/// One client; belongs to one store thread.
+/// The S3 client of one store thread.
 #[derive(Clone)]
 pub(super) struct S3Client {
     client: aws_sdk_s3::Client,
     bucket: String,
     tells_checksum: bool,
     signs_payload: bool,
-    /// Whether the store has refused to delete several names with one request.
+    /// Whether the store has rejected a batch delete, so that keys must be deleted individually.
     deletes_each: Arc<AtomicBool>,
-    /// Of a directory bucket: listings that were begun.
+    /// The listings in progress. Only directory buckets need this cache.
     walks: Option<Arc<Walks<Walk>>>,
     attempt_timeout: Duration,
     counters: StoreCounters,
-    /// Whether a wrong clock was told of.
+    /// Ensures that the clock skew warning is logged only once.
     wrong_clock: Arc<Once>,
     keys_refused: identity::Refused,
 }
@@ -87,7 +88,7 @@ impl S3Client {
                 config.credentials_provider(Credentials::new(access_key, secret_key, session_token, None, "settings"))
             }
             None => {
-                // It keeps what it finds, since it is told when the store refuses that.
+                // The provider has its own cache, which it invalidates when the store rejects the credentials.
                 let search = identity::Search::new(region, tls_client(settings), keys_refused.clone());
                 config.identity_cache(IdentityCache::no_cache()).credentials_provider(search)
             }
@@ -118,7 +119,7 @@ impl Client for S3Client {
             let crc = put.parts.iter().fold(0, |crc, part| crc::append(crc, part));
             base64::encode(crc.to_be_bytes())
         });
-        // What is signed is hashed first, for which it has to lie in one piece.
+        // Signing hashes the payload first, which requires one contiguous buffer.
         let body = match self.signs_payload {
             true => SdkBody::from(Bytes::from(put.parts.concat())),
             false => lent_body(put.parts),
@@ -144,7 +145,7 @@ impl Client for S3Client {
     async fn get(&self, key: ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
         let header = format!("bytes={}-{}", range.start, range.end - 1);
         let request = self.client.get_object().bucket(&self.bucket).key(key.as_str()).range(header);
-        // One limit over answer and body: a body that stalls is a failed attempt too.
+        // One deadline covers the headers and the body, so a stalled body also fails the attempt.
         let limit = tokio::time::Instant::now() + self.attempt_timeout;
         let outcome = tokio::time::timeout_at(limit, request.send()).await;
         let output = match self.settle(Verb::Get, outcome) {
@@ -162,10 +163,10 @@ impl Client for S3Client {
             return self.delete_each(keys).await;
         }
         let identifiers = keys.iter().map(|key| {
-            ObjectIdentifier::builder().key(key.as_str()).build().expect("a key is all an identifier needs")
+            ObjectIdentifier::builder().key(key.as_str()).build().expect("the key is the only required field")
         });
         let delete = Delete::builder().set_objects(Some(identifiers.collect())).quiet(true).build();
-        let delete = delete.expect("objects are all a deletion needs");
+        let delete = delete.expect("the object list is the only required field");
         let attempt = self.client.delete_objects().bucket(&self.bucket).delete(delete).send();
         let outcome = tokio::time::timeout(self.attempt_timeout, attempt).await;
         let status = match &outcome {
@@ -175,15 +176,15 @@ impl Client for S3Client {
         let settled = self.settle(Verb::Delete, outcome);
         if matches!(status, Some(400 | 405 | 501)) && matches!(settled, Err(StoreError::Refused { .. })) {
             self.delete_each(keys).await?;
-            // Only then it was the list that was refused.
+            // Individual deletes succeeded, so the store rejected only the batch form.
             self.deletes_each.store(true, Ordering::Relaxed);
             return Ok(());
         }
         let output = settled?;
         let Some(error) = output.errors().iter().find(|error| error.code() != Some("NoSuchKey")) else { return Ok(()) };
-        let text = format!("{:?} of {:?}", error.code(), error.key());
+        let text = format!("failed to delete an object: code {:?}, key {:?}", error.code(), error.key());
         match error.code() {
-            // S3 looks at the right to delete for each name: the request itself succeeds without it.
+            // S3 checks the delete permission per key, so the request succeeds even if the permission is missing.
             code @ Some("AccessDenied") => Err(classify(Failure { status: Some(403), code, text: &text })),
             _ => Err(StoreError::Retry { why: text }),
         }
@@ -200,7 +201,7 @@ impl Client for S3Client {
             let output = self.page(request.clone().set_continuation_token(mark)).await?;
             let objects: Vec<ListedObject> = listed(&output).collect();
             let more = if output.is_truncated() == Some(true) { More::Yes } else { More::No };
-            // A page may have no names and not be the last: it would look like the end.
+            // Skip empty pages, which the caller would mistake for the end of the listing.
             mark = output.next_continuation_token.filter(|_| more == More::Yes && objects.is_empty());
             if mark.is_none() {
                 return Ok(Listing { objects, more });
@@ -210,8 +211,11 @@ impl Client for S3Client {
 }
 
 impl S3Client {
-    /// For stores that take no list of names, or want it with an MD5, which the SDK does not send any more. Of a thousand requests one or the
-    /// other fails: those are sent again, until the store does none of those that are under way.
+    /// Deletes keys with one request each, for stores that do not support batch deletes or that require a `Content-MD5`
+    /// header, which the SDK no longer sends.
+    ///
+    /// Occasional failures are expected among a thousand requests, so failed keys are retried until a whole round
+    /// fails.
     async fn delete_each(&self, mut keys: Vec<ObjectKey>) -> Result<(), StoreError> {
         while !keys.is_empty() {
             let mut requests = JoinSet::new();
@@ -221,7 +225,7 @@ impl S3Client {
             }
             let (sent, mut failed, mut last) = (requests.len(), Vec::new(), Ok(()));
             while let Some(outcome) = requests.join_next().await {
-                if let Err((key, error)) = outcome.expect("a request does not panic") {
+                if let Err((key, error)) = outcome.expect("a delete task does not panic") {
                     failed.push(key);
                     last = Err(error);
                 }
@@ -260,7 +264,7 @@ impl S3Client {
         Ok(page)
     }
 
-    /// Some of what lies in a folder itself; `mark` says where to go on.
+    /// Lists one page of a directory's immediate children, starting at the continuation token if one is given.
     pub(super) async fn part_of_folder(&self, folder: &str, mark: Option<String>) -> Result<Part, StoreError> {
         let request = self.client.list_objects_v2().delimiter("/").set_continuation_token(mark);
         let output = self.page(request.set_prefix(Some(folder.to_owned()).filter(|name| !name.is_empty()))).await?;
@@ -284,7 +288,8 @@ impl S3Client {
         let mut body = output.body;
         while bytes.len() < wanted {
             let Some(frame) = body.next().await else { break };
-            let frame = frame.map_err(|error| StoreError::BadReply { why: format!("body broke off: {error}") })?;
+            let frame = frame
+                .map_err(|error| StoreError::BadReply { why: format!("response body was interrupted: {error}") })?;
             self.counters.received(u64::try_from(frame.len()).expect("usize fits u64"));
             let skipped = skip.min(frame.len());
             skip -= skipped;
@@ -292,12 +297,12 @@ impl S3Client {
             bytes.extend_from_slice(&rest[..rest.len().min(wanted - bytes.len())]);
         }
         if bytes.len() < wanted {
-            return Err(StoreError::BadReply { why: format!("body of {} bytes for {asked:?}", bytes.len()) });
+            return Err(StoreError::BadReply { why: format!("received {} bytes for range {asked:?}", bytes.len()) });
         }
         Ok(bytes.freeze())
     }
 
-    /// Counts the attempt and sorts its failure.
+    /// Counts the attempt and converts an SDK error into a [`StoreError`].
     fn settle<T, E: ProvideErrorMetadata + std::error::Error + 'static>(
         &self,
         verb: Verb,
@@ -315,7 +320,7 @@ impl S3Client {
             }
         };
         if let Some(refused) = session_failure(&error) {
-            // Without a session nothing was sent.
+            // Session creation failed, so the request itself was never sent and is not counted.
             self.keys_refused.note(refused.code());
             let status = refused.raw_response().map(|response| response.status().as_u16());
             let text = refused.message().map_or_else(|| causes(refused), ToOwned::to_owned);
@@ -328,7 +333,10 @@ impl S3Client {
         self.keys_refused.note(code);
         if code == Some("RequestTimeTooSkewed") {
             self.wrong_clock.call_once(|| {
-                warn!("the bucket's clock and this machine's differ by many minutes: from now on requests carry the bucket's time; set the clock");
+                warn!(
+                    "the local clock differs from the bucket's clock by several minutes; signing requests with \
+                     the bucket's time from now on. Synchronize the local clock"
+                );
             });
         }
         if status == Some(416) {
@@ -351,7 +359,7 @@ fn listed(output: &ListObjectsV2Output) -> impl Iterator<Item = ListedObject> {
     })
 }
 
-/// The request for a session, if that is what failed.
+/// Returns the `CreateSession` error in the source chain of `error`, if there is one.
 fn session_failure<'a>(
     error: &'a (dyn std::error::Error + 'static),
 ) -> Option<&'a SdkError<CreateSessionError, RawResponse>> {
@@ -370,11 +378,11 @@ fn tls_client(settings: &S3Settings) -> SharedHttpClient {
     connections(settings).tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https()
 }
 
-/// Stores close idle connections after about 20 s; ours are gone before.
+/// Returns a client builder that closes idle connections before the store does, which is after about 20 s.
 fn connections(settings: &S3Settings) -> Builder {
     Builder::new().pool_idle_timeout(settings.idle_timeout)
 }
 
 fn usize_of(value: u64) -> Result<usize, StoreError> {
-    usize::try_from(value).map_err(|_| StoreError::BadReply { why: format!("{value} bytes do not fit memory") })
+    usize::try_from(value).map_err(|_| StoreError::BadReply { why: format!("{value} bytes do not fit in memory") })
 }

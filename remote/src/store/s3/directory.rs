@@ -1,20 +1,19 @@
-//! Listings of directory buckets (S3 Express), which give names in no order, know only whole folders, and cannot begin at a name.
+//! Provides sorted, resumable listings for S3 Express directory buckets.
 //!
-//! Path: [`super::client`] → here: one folder after the other is read whole and sorted → pages in the order of names, as from other
-//! buckets; a page that follows goes on where the last one ended.
-//! Cost: a request for each 1000 names of every folder that may hold something that is asked for.
-//! Source: Amazon S3 API reference (ListObjectsV2).
+//! `ListObjectsV2` on a directory bucket returns keys in arbitrary order, accepts only whole directories as prefixes,
+//! and cannot start after a key. This module therefore reads and sorts one directory at a time. A listing costs one
+//! request per 1,000 entries of every directory that may contain a matching key.
 
 use super::client::S3Client;
 use crate::key::ObjectKey;
 use crate::limits::{LIST_NAMES_MAX, WALK_NAMES_MAX};
 use crate::store::{ListedObject, Listing, More, StoreError};
 
-/// What lies in a folder itself.
+/// An immediate child of a directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Child {
     Object(ListedObject),
-    /// With its slash: by that it sorts, as every name in it has one there.
+    /// A subdirectory. Its name includes the trailing slash, so it sorts like the keys inside it.
     Folder(String),
 }
 
@@ -27,28 +26,28 @@ impl Child {
     }
 }
 
-/// Some children of a folder, and the mark at which the next ones are asked for.
+/// One page of a directory's children, and the continuation token if more follow.
 pub(super) type Part = (Vec<Child>, Option<String>);
 
-/// A folder that was read.
+/// A directory whose children have been read and sorted.
 struct Folder {
     name: String,
-    /// Those that were not looked at yet, the next one last.
+    /// The unvisited children in reverse order, so that the next one is last.
     children: Vec<Child>,
-    /// There are more behind this one: it is read again for them.
+    /// If set, the children were truncated at this key and the directory must be read again for the rest.
     cut_at: Option<String>,
 }
 
-/// A listing that is under way.
+/// The state of a listing in progress.
 pub(super) struct Walk {
     prefix: String,
     after: Option<String>,
-    /// From the outermost folder to the one that is being looked at.
+    /// The stack of open directories, from the outermost to the current one.
     open: Vec<Folder>,
 }
 
 impl Walk {
-    /// Begins a listing of names that begin with `prefix` and follow `after`.
+    /// Starts a listing of the keys that begin with `prefix` and sort after `after`.
     pub(super) async fn begin(client: &S3Client, prefix: &str, after: Option<&ObjectKey>) -> Result<Self, StoreError> {
         let after = after.map(|after| after.as_str().to_owned());
         let mut walk = Self { prefix: prefix.to_owned(), after, open: Vec::new() };
@@ -57,7 +56,7 @@ impl Walk {
         Ok(walk)
     }
 
-    /// The next page.
+    /// Returns the next page of keys in sorted order.
     pub(super) async fn page(&mut self, client: &S3Client) -> Result<Listing, StoreError> {
         let mut objects = Vec::new();
         while objects.len() < LIST_NAMES_MAX {
@@ -101,7 +100,7 @@ impl Walk {
         Ok(())
     }
 
-    /// Whether a child, or something in it, is asked for.
+    /// Returns whether the child, or any key under it, can match the listing.
     fn may_hold(&self, child: &Child) -> bool {
         let name = child.name();
         let is_above = |asked: &str| matches!(child, Child::Folder(_)) && asked.starts_with(name);
@@ -110,7 +109,8 @@ impl Walk {
     }
 }
 
-/// Sorts, and keeps the first. If others went: a name behind everything that stays, and before them.
+/// Sorts `children` and keeps the first `count`. If any were dropped, returns a key that sorts between the kept and the
+/// dropped children.
 fn keep_first(children: &mut Vec<Child>, count: usize) -> Option<String> {
     children.sort_unstable_by(|one, other| one.name().cmp(other.name()));
     let is_cut = children.len() > count;
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_hold_a_name_that_is_asked_for_is_looked_at() {
+    fn visits_only_children_that_may_match() {
         let walk = |prefix: &str, after: Option<&str>| Walk {
             prefix: prefix.to_owned(),
             after: after.map(ToOwned::to_owned),
@@ -151,9 +151,9 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_cut_goes_on_behind_the_last_child_and_all_that_is_in_it() {
+    fn truncated_directory_resumes_after_last_child_and_its_contents() {
         let mut children = vec![object("d"), folder("c/"), object("a"), folder("b/")];
-        let cut_at = keep_first(&mut children, 3).expect("one is left out");
+        let cut_at = keep_first(&mut children, 3).expect("one child is dropped");
         assert_eq!(children, [object("a"), folder("b/"), folder("c/")]);
         assert!("c/zzz" < cut_at.as_str() && cut_at.as_str() < "d");
         assert_eq!(keep_first(&mut children, 3), None);

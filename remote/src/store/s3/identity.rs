@@ -1,9 +1,9 @@
-//! Who signs where no keys were given: whoever the AWS SDK finds, in its order (environment, profile files, web identity, container,
-//! instance).
+//! Loads and caches AWS credentials when no static ones are configured.
 //!
-//! Path: a request → keys that were found before and still hold, or else a new search. Those of a profile have no end, so they are looked
-//! up again every half minute: whoever changes the file changes them for a broker that runs. Others are renewed before they end, and all
-//! of them as soon as the store refuses them, whatever end they were said to have.
+//! Credentials come from the SDK's default chain: environment, profile files, web identity, container and instance
+//! metadata. Credentials without an expiry, such as those of a profile, are reloaded every 30 seconds, so that a
+//! running broker picks up a changed file. Others are refreshed shortly before they expire. Credentials that the store
+//! rejects are reloaded regardless of their expiry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,19 +19,20 @@ use tokio::sync::Mutex;
 
 use crate::store::classify::causes;
 
-/// Keys without an end are looked up again after this long; and keys that the store refuses, if others were looked up for that before: those
-/// who give them are not to be asked with every request.
+/// The reload interval for credentials without an expiry. It is also the minimum interval between reloads after a
+/// rejection, which protects the credential source from a request storm.
 const LOOKED_UP_AFTER: Duration = Duration::from_secs(30);
 
-/// Keys are renewed so long before they end: a request with them may take its time.
+/// How long before their expiry credentials are refreshed, so that they remain valid for the duration of a request.
 const RENEWED_BEFORE: Duration = Duration::from_secs(10);
 
-/// Whether the store refuses keys that were found. Clones share it.
+/// A shared flag that is set when the store rejects the current credentials.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Refused(Arc<AtomicBool>);
 
 impl Refused {
-    /// Takes note of the code of an error. Where a role's sessions are revoked, those who have one are denied access.
+    /// Sets the flag if the error code may indicate invalid credentials. This includes `AccessDenied`, which is
+    /// returned when a role's sessions are revoked.
     pub(super) fn note(&self, code: Option<&str>) {
         let may_be_keys = matches!(
             code,
@@ -43,25 +44,25 @@ impl Refused {
     }
 }
 
-/// The search, and what it found.
+/// A caching provider on top of the SDK's default credentials chain.
 #[derive(Debug)]
 pub(super) struct Search {
     region: Region,
     http: SharedHttpClient,
     refused: Refused,
-    /// Whoever comes while keys are looked up waits for them.
+    /// The cached credentials. Concurrent requests wait on this lock during a reload.
     found: Mutex<Found>,
 }
 
 #[derive(Debug, Default)]
 struct Found {
     keys: Option<Credentials>,
-    /// When others were looked up last because the store refused them.
+    /// The time of the last reload that was caused by a rejection.
     replaced_at: Option<Instant>,
 }
 
 impl Search {
-    /// `http` speaks TLS as well: some identities come from AWS' token service.
+    /// Creates a provider. `http` must support TLS, because some credentials come from AWS STS.
     pub(super) fn new(region: Region, http: SharedHttpClient, refused: Refused) -> Self {
         Self { region, http, refused, found: Mutex::default() }
     }
@@ -70,9 +71,9 @@ impl Search {
         let mut found = self.found.lock().await;
         let is_long_ago = found.replaced_at.is_none_or(|replaced_at| replaced_at.elapsed() >= LOOKED_UP_AFTER);
         let holds = |keys: &&Credentials| keys.expiry().is_some_and(|end| end > SystemTime::now() + RENEWED_BEFORE);
-        // A refusal that is told soon after others were looked up may be of a request that was under way before.
+        // A rejection shortly after a reload may come from a request that was signed with the old credentials.
         if self.refused.0.swap(false, Ordering::Relaxed) && is_long_ago {
-            // Where nobody gives any, the next requests go on with these: the store may have been wrong.
+            // Keep the cached credentials in case the reload fails, since the rejection may have been spurious.
             found.replaced_at = Some(Instant::now());
         } else if let Some(keys) = found.keys.as_ref().filter(holds) {
             return Ok(keys.clone());
@@ -94,8 +95,9 @@ impl Search {
 }
 
 fn no_keys(why: &CredentialsError) -> String {
-    let places = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile, or give this machine a role";
-    format!("no keys for the bucket were found, {places}: {}", causes(why))
+    let places =
+        "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, configure a profile, or attach a role to this instance";
+    format!("no AWS credentials found for the bucket; {places}: {}", causes(why))
 }
 
 impl ProvideCredentials for Search {

@@ -1,6 +1,7 @@
-//! What a simulated bucket holds and how it answers. Pure: chance comes from its seed, time from the caller.
+//! The state and request handling of a simulated bucket.
 //!
-//! Invariant: everything that draws does so in the order of calls, so a seed replays a run.
+//! Random values are drawn from the bucket's seed in call order and the caller supplies the time, so a seed replays
+//! exactly.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +16,7 @@ use crate::key::ObjectKey;
 use crate::limits::{CONNECTION_IDLE_MAX, LIST_NAMES_MAX};
 use crate::store::{CreateOnly, More, Put};
 
-/// How much longer an attempt takes that stalls.
+/// The extra latency of a stalled attempt.
 const STALL: Duration = Duration::from_secs(1);
 
 pub(super) struct Object {
@@ -23,14 +24,14 @@ pub(super) struct Object {
     pub(super) modified_ms: i64,
 }
 
-/// What there is between the bucket and one client.
+/// The bucket's state for one client.
 #[derive(Default)]
 pub(super) struct Client {
-    /// When its last request began.
+    /// The start time of the client's most recent request.
     asked_at: Option<Moment>,
-    /// Under way.
+    /// The number of PUTs in flight.
     puts: usize,
-    /// The most of them since somebody asked.
+    /// The peak number of PUTs in flight since this value was last read.
     puts_max: usize,
     requests: BTreeMap<Verb, Requests>,
 }
@@ -58,7 +59,7 @@ pub(super) struct BucketAnswer<T> {
     pub(super) reply_lost: bool,
 }
 
-/// The same bytes, but for one bit.
+/// Returns a copy of `bytes` with one bit flipped.
 fn turn(bytes: &Bytes, bit: u64) -> Bytes {
     let bit = usize::try_from(bit % (super::length(bytes) * 8)).expect("inside these bytes");
     let mut turned = BytesMut::from(&bytes[..]);
@@ -72,7 +73,7 @@ impl State {
         Self { objects, clients, faults: Faults::default(), latency, random: seed }
     }
 
-    /// SplitMix64.
+    /// Returns the next random value, using SplitMix64.
     fn draw(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;
@@ -87,13 +88,14 @@ impl State {
 
     pub(super) fn draw_latency(&mut self, verb: Verb) -> Duration {
         let usual = if verb == Verb::Put { self.latency.put } else { self.latency.get };
-        // 0.8 to 1.6 of the usual, in thousandths.
+        // Scale the base latency by a factor between 0.8 and 1.6, expressed in thousandths.
         let thousandths = u32::try_from(800 + self.draw() % 801).expect("below 1601");
         let stall = if self.hits(self.faults.stalls_per_mille) { STALL } else { Duration::ZERO };
         usual * thousandths / 1000 + self.faults.slow + stall
     }
 
-    /// A request begins. Gives what it takes longer for want of a connection.
+    /// Records the start of a request and returns the extra latency for connecting, if the client needs a new
+    /// connection.
     pub(super) fn begin(&mut self, client: &Arc<str>, verb: Verb, now: Moment) -> Duration {
         let client = self.clients.entry(client.clone()).or_default();
         if verb == Verb::Put {
@@ -106,14 +108,14 @@ impl State {
         if is_connected { Duration::ZERO } else { self.faults.connecting }
     }
 
-    /// A request has ended.
+    /// Records the end of a request.
     pub(super) fn end(&mut self, client: &Arc<str>, verb: Verb) {
         if let Some(client) = self.clients.get_mut(client).filter(|_| verb == Verb::Put) {
             client.puts -= 1;
         }
     }
 
-    /// `None`: this client gets no answer and nothing happens.
+    /// Executes a request, subject to injected faults. Returns `None` if the request never reaches the bucket.
     pub(super) fn answer<T>(
         &mut self,
         client: &str,
@@ -159,7 +161,7 @@ impl State {
                 return Err(StoreError::Exists);
             }
         }
-        // Copied, as a network would: the bucket never shares memory with a writer.
+        // Copy the bytes, as a network would, so that the bucket never shares memory with a writer.
         let mut bytes = BytesMut::with_capacity(put.parts.iter().map(Bytes::len).sum());
         for part in &put.parts {
             bytes.extend_from_slice(part);

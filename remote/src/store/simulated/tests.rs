@@ -10,17 +10,17 @@ use crate::store::{CreateOnly, More};
 use crate::testing::{joined, key, object, range};
 use sakia_io::sim::World;
 
-/// Runs `future` on one machine of a world with `seed`; the second value is how long it took.
+/// Runs `future` in a simulation with `seed`, and returns its output and the simulated time that it took.
 fn run<T: 'static>(seed: u64, future: impl Future<Output = T> + 'static) -> (T, Duration) {
     let world = World::new(seed);
     let machine = world.machine("one");
-    let value = world.block_on(&machine, Duration::from_secs(600), future).expect("it ends");
+    let value = world.block_on(&machine, Duration::from_secs(600), future).expect("the future completes");
     (value, world.now().as_duration())
 }
 
 async fn settle(store: &SimulatedStore, object: &FrozenObject, policy: RetryPolicy) -> Result<Settled, Unsettled> {
     let hedge = std::cell::RefCell::new(Hedge::new(0));
-    let note = |again| assert_eq!(again, Again::Retried, "nothing is hedged");
+    let note = |again| assert_eq!(again, Again::Retried, "hedging is disabled");
     put_settled(store, object, policy, &hedge, note).await
 }
 
@@ -33,7 +33,7 @@ fn small(name: &str, create_only: CreateOnly) -> Put {
 }
 
 #[test]
-fn an_object_is_put_read_listed_and_deleted() {
+fn puts_gets_lists_and_deletes_an_object() {
     let bucket = SimulatedBucket::new(1);
     let store = bucket.client("one");
     let ((), took) = run(1, async move {
@@ -53,22 +53,22 @@ fn an_object_is_put_read_listed_and_deleted() {
 }
 
 #[test]
-fn a_get_with_a_turned_bit_differs_in_one_bit_and_the_object_does_not() {
+fn corrupt_get_flips_one_bit_without_modifying_object() {
     let bucket = SimulatedBucket::new(3);
     let store = bucket.client("one");
     let (got, _) = run(3, async move {
         store.put(small("p/a", CreateOnly::Yes)).await.expect("created");
         store.bucket.change_faults(|faults| faults.turned_gets_per_mille = 1000);
-        let turned = store.get(&ObjectKey::new("p/a"), 0..4).await.expect("it is answered");
+        let turned = store.get(&ObjectKey::new("p/a"), 0..4).await.expect("the GET succeeds");
         store.bucket.change_faults(|faults| faults.turned_gets_per_mille = 0);
-        (turned, store.get(&ObjectKey::new("p/a"), 0..4).await.expect("it is answered"))
+        (turned, store.get(&ObjectKey::new("p/a"), 0..4).await.expect("the GET succeeds"))
     });
     let differing: u32 = got.0.iter().zip(&got.1).map(|(one, other)| (one ^ other).count_ones()).sum();
     assert_eq!((differing, &got.1[..]), (1, &b"abcd"[..]));
 }
 
 #[test]
-fn one_of_eight_racing_creators_wins_under_every_seed() {
+fn exactly_one_of_eight_racing_creates_wins() {
     for seed in 0..20 {
         let bucket = SimulatedBucket::new(seed);
         let world = World::new(seed);
@@ -79,29 +79,31 @@ fn one_of_eight_racing_creators_wins_under_every_seed() {
                 world.spawn_client(&machine, async move { store.put(small("race", CreateOnly::Yes)).await })
             })
             .collect();
-        world.run_until(Duration::from_secs(10), |_| clients.iter().all(|client| client.is_done())).expect("it ends");
+        world
+            .run_until(Duration::from_secs(10), |_| clients.iter().all(|client| client.is_done()))
+            .expect("all clients finish");
         let results = clients.iter().map(|client| client.take().expect("done"));
         assert_eq!(results.filter(Result::is_ok).count(), 1, "seed {seed}");
     }
 }
 
 #[test]
-fn a_request_shows_when_it_is_sent_and_when_it_is_carried_out_before_its_answer_is_there() {
+fn request_is_counted_as_sent_then_executed_before_response_arrives() {
     let bucket = SimulatedBucket::new(1);
     let store = bucket.client("one");
     let world = World::new(1);
     let putting =
         world.spawn_client(&world.machine("one"), async move { store.put(small("p/a", CreateOnly::Yes)).await });
     let puts = || bucket.requests("one", Verb::Put);
-    world.run_until(Duration::from_secs(1), |_| puts().sent == 1).expect("it is sent");
+    world.run_until(Duration::from_secs(1), |_| puts().sent == 1).expect("the PUT is sent");
     assert_eq!((puts().carried_out, bucket.keys().len()), (0, 0));
-    world.run_until(Duration::from_secs(1), |_| puts().carried_out == 1).expect("it is carried out");
+    world.run_until(Duration::from_secs(1), |_| puts().carried_out == 1).expect("the PUT is executed");
     assert_eq!((bucket.keys().len(), putting.is_done()), (1, false));
     assert_eq!((bucket.requests("one", Verb::Get).sent, bucket.requests("other", Verb::Put).sent), (0, 0));
 }
 
 #[test]
-fn a_listing_goes_on_page_by_page() {
+fn listing_is_paginated() {
     let bucket = SimulatedBucket::new(1);
     let store = bucket.client("one");
     run(1, async move {
@@ -118,21 +120,21 @@ fn a_listing_goes_on_page_by_page() {
 }
 
 #[test]
-fn a_settled_put_stands_and_opens_again() {
+fn uploaded_object_can_be_read_back() {
     let bucket = SimulatedBucket::new(1);
     let store = bucket.client("one");
     let object = sample(1);
     let frozen = object.clone();
     let (settled, _) = run(1, async move { settle(&store, &frozen, RetryPolicy::default()).await });
     assert_eq!(settled, Ok(Settled::Created));
-    let stored = bucket.object(object.key()).expect("it stands");
+    let stored = bucket.object(object.key()).expect("the object exists");
     let reference = object.reference();
     let referenced = ReferencedObject { object: reference, get_end: reference.object_length, excluded: Vec::new() };
     assert_eq!(open_object(&referenced, &stored).expect("valid").len(), 2);
 }
 
 #[test]
-fn a_lost_reply_ends_as_our_own_object_and_conflicts_are_retried() {
+fn upload_recovers_from_lost_response_and_conflicts() {
     let bucket = SimulatedBucket::new(1);
     bucket.change_faults(|faults| faults.next_lost_put_replies = 1);
     let store = bucket.client("one");
@@ -151,7 +153,7 @@ fn a_lost_reply_ends_as_our_own_object_and_conflicts_are_retried() {
 }
 
 #[test]
-fn an_own_object_that_is_read_wrongly_once_is_not_taken_for_a_strangers() {
+fn one_corrupt_read_does_not_fence_the_writer() {
     for seed in 0..10 {
         let bucket = SimulatedBucket::new(seed);
         bucket.change_faults(|faults| {
@@ -164,16 +166,16 @@ fn an_own_object_that_is_read_wrongly_once_is_not_taken_for_a_strangers() {
         let gets = || bucket.requests("one", Verb::Get).carried_out;
         world.run_until(Duration::from_secs(60), |_| gets() == 1).expect("the head is read");
         bucket.change_faults(|faults| faults.turned_gets_per_mille = 0);
-        world.run_until(Duration::from_secs(60), |_| settling.is_done()).expect("it ends");
+        world.run_until(Duration::from_secs(60), |_| settling.is_done()).expect("the upload completes");
         assert_eq!(settling.take(), Some(Ok(Settled::FoundOwn)), "seed {seed}");
     }
 }
 
 #[test]
-fn a_strangers_object_is_neither_replaced_nor_taken_for_ours() {
+fn upload_is_fenced_by_another_writers_object() {
     let mine = sample(1);
     let same_name = {
-        // Same sequence and slices, another object id: what a zombie of this broker would write.
+        // A zombie process of this broker would write the same sequence number and slices with a different object ID.
         let mut identity = crate::testing::identity(1);
         identity.object_id = sakia_protocol::ids::Uuid::from_bytes([0xee; 16]);
         let plan = crate::testing::plan(vec![range(key(1, 0), 0..5, 100), range(key(2, 0), 7..8, 50)]);
@@ -199,18 +201,18 @@ fn a_strangers_object_is_neither_replaced_nor_taken_for_ours() {
 }
 
 #[test]
-fn a_dead_bucket_ends_the_put_within_its_deadline() {
+fn upload_to_unavailable_bucket_fails_within_deadline() {
     let bucket = SimulatedBucket::new(1);
     bucket.change_faults(|faults| faults.reach = Reach::Down);
     let store = bucket.client("one");
     let (settled, took) = run(1, async move { settle(&store, &sample(1), RetryPolicy::default()).await });
     assert!(matches!(settled, Err(Unsettled::GaveUp { .. })), "{settled:?}");
     assert!(took < Duration::from_secs(8), "{took:?}");
-    assert_eq!(bucket.ledger().attempts(Verb::Put), 0, "nothing was answered");
+    assert_eq!(bucket.ledger().attempts(Verb::Put), 0, "the bucket processed no request");
 }
 
 #[test]
-fn a_client_that_is_cut_off_does_not_disturb_the_others() {
+fn partitioned_client_does_not_affect_other_clients() {
     let bucket = SimulatedBucket::new(1);
     bucket.change_faults(|faults| {
         faults.cut_clients.insert("one".to_owned());
@@ -225,7 +227,7 @@ fn a_client_that_is_cut_off_does_not_disturb_the_others() {
 }
 
 #[test]
-fn the_ledger_lies_between_what_was_answered_and_what_was_sent() {
+fn ledger_count_is_between_client_responses_and_attempts() {
     for seed in 0..20 {
         let bucket = SimulatedBucket::new(seed);
         bucket.change_faults(|faults| {
@@ -239,9 +241,9 @@ fn the_ledger_lies_between_what_was_answered_and_what_was_sent() {
             for sequence in 0..20 {
                 let object = sample(sequence);
                 let settled = settle(&store, &object, RetryPolicy { attempts_max: 100, ..patient() }).await;
-                settled.expect("the bucket is only bad, not gone");
+                settled.expect("retries overcome the injected faults");
                 for _ in 0..3 {
-                    // Whether it comes is not asked here.
+                    // Only the request counts matter here, not the result.
                     let _ = store.get(object.key(), 0..10).await;
                 }
             }
@@ -251,7 +253,7 @@ fn the_ledger_lies_between_what_was_answered_and_what_was_sent() {
             assert!(sent.answered(verb) <= ledger.attempts(verb), "seed {seed} {verb:?}");
             assert!(ledger.attempts(verb) <= sent.attempts(verb), "seed {seed} {verb:?}");
         }
-        assert_eq!(bucket.keys().len(), 20, "seed {seed}: every object once");
+        assert_eq!(bucket.keys().len(), 20, "seed {seed}: each object is stored exactly once");
     }
 }
 
@@ -260,7 +262,7 @@ fn patient() -> RetryPolicy {
 }
 
 #[test]
-fn a_seed_replays_its_latencies() {
+fn same_seed_gives_same_latencies() {
     let time = |seed| {
         let store = SimulatedBucket::new(seed).client("one");
         run(1, async move { settle(&store, &sample(1), RetryPolicy::default()).await }).1
@@ -270,7 +272,7 @@ fn a_seed_replays_its_latencies() {
 }
 
 #[test]
-fn a_hidden_object_is_missing_and_a_damaged_one_is_noticed() {
+fn hidden_object_is_not_found_and_corrupt_object_is_detected() {
     let bucket = SimulatedBucket::new(1);
     let store = bucket.client("one");
     let object = sample(1);
@@ -278,7 +280,7 @@ fn a_hidden_object_is_missing_and_a_damaged_one_is_noticed() {
         settle(&store, &object, RetryPolicy::default()).await.expect("written");
         let reference = object.reference();
         let end = u64::from(reference.object_length);
-        let mut bytes = bucket.object(object.key()).expect("it stands").to_vec();
+        let mut bytes = bucket.object(object.key()).expect("the object exists").to_vec();
         *bytes.last_mut().expect("not empty") ^= 1;
         bucket.overwrite(object.key(), bytes.into());
         let got = store.get(object.key(), 0..end).await.expect("read");
@@ -293,11 +295,11 @@ fn a_hidden_object_is_missing_and_a_damaged_one_is_noticed() {
 }
 
 #[test]
-fn a_probe_measures_a_good_bucket_and_leaves_nothing_behind() {
+fn probe_measures_latency_and_removes_its_objects() {
     let bucket = SimulatedBucket::new(1);
     let store = bucket.client("one");
     let (probed, _) = run(1, async move { probe(&store, &ObjectKey::new("p/probe")).await });
-    let Probed { trips, lacks } = probed.expect("a good bucket");
+    let Probed { trips, lacks } = probed.expect("the bucket is healthy");
     assert!(trips.put >= Duration::from_millis(4) && trips.get >= Duration::from_millis(3), "{trips:?}");
     assert_eq!(lacks, []);
     assert!(bucket.keys().is_empty());
@@ -306,22 +308,22 @@ fn a_probe_measures_a_good_bucket_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_probe_says_what_a_store_cannot_do_and_what_to_do_about_it() {
+fn probe_reports_missing_capabilities_with_advice() {
     let lacks = |flaw| {
         let (probed, _) = run(1, async move {
             let store = Flawed { inner: SimulatedBucket::new(1).client("one"), flaw };
             probe(&store, &ObjectKey::new("p/probe")).await
         });
-        probed.expect("it answers").lacks
+        probed.expect("the store is available").lacks
     };
     assert_eq!(lacks(Flaw::Overwrites), [Lack::CreateOnly]);
     assert_eq!(lacks(Flaw::LooksFirst), [Lack::AtomicCreate { winners: 2 }]);
     let told = [
         (Flaw::WholeObjects, "Range header"),
-        (Flaw::HidesNames, "right to list"),
-        (Flaw::RefusesList, "right to list"),
-        (Flaw::KeepsObjects, "right to delete"),
-        (Flaw::RefusesDelete, "right to delete"),
+        (Flaw::HidesNames, "permission to list"),
+        (Flaw::RefusesList, "permission to list"),
+        (Flaw::KeepsObjects, "permission to delete"),
+        (Flaw::RefusesDelete, "permission to delete"),
     ];
     for (flaw, remedy) in told {
         let lacks = lacks(flaw);
@@ -331,7 +333,7 @@ fn a_probe_says_what_a_store_cannot_do_and_what_to_do_about_it() {
 }
 
 #[test]
-fn a_store_that_does_not_answer_lacks_nothing_that_is_known() {
+fn probe_of_unavailable_store_fails_without_reporting_capabilities() {
     let bucket = SimulatedBucket::new(1);
     bucket.change_faults(|faults| faults.reach = Reach::Down);
     let store = bucket.client("one");
@@ -339,19 +341,19 @@ fn a_store_that_does_not_answer_lacks_nothing_that_is_known() {
     assert!(matches!(probed, Err(ProbeError { step: "put", error: StoreError::Unknown { .. } })), "{probed:?}");
 }
 
-/// What a store does wrong.
+/// A defect that [`Flawed`] adds to the simulated store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Flaw {
-    /// Replaces whatever it is told to create.
+    /// Ignores the create-only condition.
     Overwrites,
-    /// Decides create-only in two steps, as a proxy over a file system may.
+    /// Checks for the key and then writes it in a separate step, as a proxy over a file system might.
     LooksFirst,
-    /// Gives the beginning of an object whatever part is asked for.
+    /// Ignores the start of the requested range and reads from the beginning of the object.
     WholeObjects,
-    /// Lists nothing.
+    /// Returns empty listings.
     HidesNames,
     RefusesList,
-    /// Says that it deleted.
+    /// Reports success for deletes without deleting anything.
     KeepsObjects,
     RefusesDelete,
 }
