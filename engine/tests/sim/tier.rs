@@ -821,11 +821,19 @@ fn a_broker_with_an_empty_disk_leads_on_behind_the_store_and_the_bucket_keeps_no
 /// Rule: R22. Objects go in their order, and its segment would stay open for a week.
 #[test]
 fn one_record_of_a_quiet_topic_does_not_keep_the_objects_of_a_busy_one() {
-    let settings = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", "1")];
-    let rig = Rig::with(1, 1, &[("remote.wal.ack", "object")], &settings);
+    let rig = Rig::on_some(1, (2, 1), &[("remote.wal.ack", "object")], &[("remote.wal.retention.ms", "2000")]);
+    let busy_leader = rig.cluster.brokers[checks::leader_of(&rig.cluster, &rig.place)].id;
     let kafka = Kafka::new("quiet", &rig.cluster.hosts());
     let writing = async move {
-        kafka.create_topic("quiet", 1, 1, &[("remote.storage.enable", "true"), ("remote.wal.ack", "object")]).await;
+        // Both topics must write to the same broker's WAL stream, and placement is random.
+        loop {
+            kafka.create_topic("quiet", 1, 1, &[("remote.storage.enable", "true"), ("remote.wal.ack", "object")]).await;
+            if kafka.topic("quiet").is_some_and(|topic| topic.partitions[0].leader == Some(busy_leader)) {
+                break;
+            }
+            kafka.delete_topic("quiet").await;
+            sleep(SECOND).await;
+        }
         let mut batch = BatchBuilder::new(Compression::None);
         // Its timestamp does not keep it either.
         batch.push(NewRecord {
