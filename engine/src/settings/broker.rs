@@ -445,6 +445,50 @@ pub(super) mod tests {
         assert!(read(&[session, ("broker.heartbeat.interval.ms", "1500")]).is_ok());
     }
 
+    const PROTOCOL_MAP: &str = "listener.security.protocol.map";
+    const CONTROLLER: [(&str, &str); 3] =
+        [("process.roles", "controller"), ("node.id", "3"), ("listeners", "CONTROLLER://127.0.0.1:9093")];
+
+    #[test]
+    fn unsupported_security_config_is_rejected_for_both_roles() {
+        // The error must name the first key of each case.
+        let cases: &[&[(&str, &str)]] = &[
+            &[(PROTOCOL_MAP, "PLAINTEXT:SASL_SSL,CONTROLLER:SASL_SSL")],
+            &[(PROTOCOL_MAP, "PLAINTEXT:PLAINTEXT, controller : ssl")],
+            &[(PROTOCOL_MAP, "CONTROLLER:SSL,CONTROLLER:PLAINTEXT")],
+            &[(PROTOCOL_MAP, "CONTROLLER:TLS")],
+            &[(PROTOCOL_MAP, "CONTROLLER")],
+            &[(PROTOCOL_MAP, "INTERNAL:SASL_PLAINTEXT"), ("inter.broker.listener.name", "INTERNAL")],
+            &[("listeners", "SSL://127.0.0.1:9093"), ("controller.listener.names", "SSL")],
+            &[("controller.listener.names", "CONTROLLER,SASL_SSL")],
+            &[("advertised.listeners", "SASL_SSL://b1:9092")],
+            &[("inter.broker.listener.name", "SSL")],
+            &[("security.inter.broker.protocol", "SASL_PLAINTEXT")],
+            &[("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer")],
+            &[("sasl.enabled.mechanisms", "PLAIN")],
+            &[("ssl.client.auth", "required")],
+            &[("ssl.keystore.location", "/etc/kafka/keystore.jks")],
+            &[("listener.name.controller.ssl.client.auth", "required")],
+        ];
+        for role in [&[][..], &CONTROLLER] {
+            for case in cases {
+                let Err(error) = read(&[role, case].concat()) else { panic!("{case:?} was accepted for {role:?}") };
+                assert!(error.to_string().contains(&format!("`{}`", case[0].0)), "{case:?}: {error}");
+            }
+        }
+        assert!(read(&[(PROTOCOL_MAP, "PLAINTEXT:SASL_SSL")]).is_err());
+    }
+
+    #[test]
+    fn protocol_map_may_list_unused_secure_listeners() {
+        let kafka_default = "PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT,SASL_SSL:SASL_SSL";
+        for map in [kafka_default.to_owned(), format!("CONTROLLER:PLAINTEXT,{kafka_default}")] {
+            for role in [&[][..], &CONTROLLER] {
+                read(&[role, &[(PROTOCOL_MAP, &map)]].concat()).expect("no listener in use requires security");
+            }
+        }
+    }
+
     #[test]
     fn a_file_of_a_kafka_broker_is_accepted() {
         let kafka = [
