@@ -116,10 +116,8 @@ impl Cluster {
             ("log.dirs", "/data"),
             ("controller.quorum.voters", "3@controller:9093"),
             ("broker.session.timeout.ms", "3000"),
-            ("default.replication.factor", "2"),
             ("offsets.topic.replication.factor", "2"),
             ("offsets.topic.num.partitions", "3"),
-            ("num.partitions", "2"),
             ("http.port", "0"),
         ]
         .iter()
@@ -132,7 +130,13 @@ impl Cluster {
 
     /// Starts the controller process; its stop signal.
     pub(super) fn start_controller(&self) -> Signal {
-        let own = [("process.roles", "controller"), ("node.id", "3"), ("listeners", "CONTROLLER://0.0.0.0:9093")];
+        let own = [
+            ("process.roles", "controller"),
+            ("node.id", "3"),
+            ("listeners", "CONTROLLER://0.0.0.0:9093"),
+            ("num.partitions", "2"),
+            ("default.replication.factor", "2"),
+        ];
         let stop = Signal::new();
         let (settings, ended) = (self.settings(&own), stop.clone());
         let main: ShardMain = Box::new(move || {
@@ -153,6 +157,11 @@ impl Cluster {
 
     /// Starts a broker on the machine of that name.
     pub(super) fn start_broker(&self, id: i32, machine: &str) -> FakeBroker {
+        self.start_broker_with(id, machine, &[])
+    }
+
+    /// Starts a broker with configs that the controller and the other brokers do not have.
+    pub(super) fn start_broker_with(&self, id: i32, machine: &str, configs: &[(&str, &str)]) -> FakeBroker {
         let machine = self.world.machine(machine);
         let number = id.to_string();
         let own = [
@@ -171,7 +180,7 @@ impl Cluster {
             seen: Arc::default(),
             id,
         };
-        let start = (self.settings(&own), inbox, broker.clone_for_process(), machine.address());
+        let start = (self.settings(&[&own, configs].concat()), inbox, broker.clone_for_process(), machine.address());
         let spec = ShardSpec { name: "control".to_owned(), cpu: None };
         let main: ShardMain = Box::new(move || {
             let (settings, inbox, process, address) = start;

@@ -54,6 +54,39 @@ fn brokers_register_serve_and_see_a_topic_that_a_client_asks_for() {
     }
 }
 
+#[test]
+fn broker_topic_defaults_apply_to_auto_creation_but_not_to_create_topics() {
+    // The controller's defaults are two partitions and two replicas.
+    let cluster = Cluster::new(1);
+    let both = cluster.start_broker_with(1, "broker1", &[("num.partitions", "3"), ("default.replication.factor", "3")]);
+    let partitions_only = cluster.start_broker_with(2, "broker2", &[("num.partitions", "1")]);
+    let neither = cluster.start_broker(4, "broker4");
+    cluster.until(|| [1, 2, 4].into_iter().all(|id| both.knows_active(id)));
+    let shape = |name: &str| {
+        cluster.until(|| both.partition(name, 0).is_some());
+        both.seen(|seen| {
+            let partitions = &seen.image.topic_named(name).unwrap().partitions;
+            (partitions.len(), partitions[0].replicas.len())
+        })
+    };
+    for (broker, name, expected) in [(&both, "a", (3, 3)), (&partitions_only, "b", (1, 2)), (&neither, "c", (2, 2))] {
+        assert_eq!(names(&cluster.auto_create(broker, &[name])), [(name, ErrorCode::None)]);
+        assert_eq!(shape(name), expected, "topic {name}");
+    }
+    let request = CreateTopicsRequest { topics: vec![plain("d")], timeout_ms: 10_000, validate_only: false };
+    assert_eq!(forwarded(&cluster, &both, 7, &request).topics[0].error_code, 0);
+    assert_eq!(shape("d"), (2, 2));
+}
+
+#[test]
+fn auto_creation_may_exceed_the_partition_limit_of_one_request() {
+    let cluster = Cluster::new(1);
+    let broker =
+        cluster.start_broker_with(1, "broker1", &[("num.partitions", "5001"), ("default.replication.factor", "1")]);
+    cluster.until(|| broker.knows_active(1));
+    assert_eq!(names(&cluster.auto_create(&broker, &["a", "b"])), [("a", ErrorCode::None), ("b", ErrorCode::None)]);
+}
+
 fn propose(cluster: &Cluster, broker: &FakeBroker, key: PartitionKey, proposal: IsrProposal) -> ErrorCode {
     let message = move |reply| ControlMessage::AlterPartition { proposals: vec![(key, proposal)], reply };
     let codes = cluster.tell(broker, message);
