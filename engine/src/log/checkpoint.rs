@@ -1,19 +1,18 @@
-//! The small state files of a data folder and of a partition's folder, in Kafka's text formats.
+//! Checkpoint and marker files of a log directory and its partition directories, in Kafka's text formats.
 //!
-//! `encode` and `decode` of each are pure; `read` and `write` act. Every file is replaced whole: written beside, synced,
-//! renamed, folder synced. A file that cannot be read as what it should be is reported by name and taken as missing; its
-//! contents come back from the log, so a start never fails for it.
+//! Every file is replaced atomically: write a temporary file, sync it, rename it, and sync the directory. A corrupt
+//! file is logged and treated as missing. Its contents are rebuilt from the log, so it never prevents startup.
 //! ```text
-//! recovery-point-offset-checkpoint        offsets below are synced
+//! recovery-point-offset-checkpoint        offsets below which each log is synced
 //! replication-offset-checkpoint           high watermarks
-//! log-start-offset-checkpoint             log starts
+//! log-start-offset-checkpoint             log start offsets
 //!     0                       version
-//!     1                       entries
+//!     1                       number of entries
 //!     orders 3 4500           topic, partition, offset
-//! meta.properties             version, node.id, cluster.id, directory.id, of a controller process.roles
-//! metadata-seen               version, the cluster's incarnation, how much of its metadata was seen, whether some was lost since
-//! sakia-boot                  the kernel's boot id under which a broker last used the folder
-//! .kafka_cleanshutdown        {"version":0,"brokerEpoch":42}: the folder was stopped cleanly by that broker epoch
+//! meta.properties             version, node.id, cluster.id, directory.id, and process.roles for a controller
+//! metadata-seen               version, cluster incarnation, highest metadata index seen, metadata loss flag
+//! sakia-boot                  kernel boot id under which a broker last used the directory
+//! .kafka_cleanshutdown        {"version":0,"brokerEpoch":42}: this broker epoch shut down cleanly
 //! <partition>/partition.metadata          version: 0 / topic_id: AAECAwQFBgcICQoLDA0ODw
 //! ```
 
@@ -24,42 +23,42 @@ use std::path::Path;
 use sakia_io::fs;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Offset, PartitionIndex, TopicId, Uuid};
 
-/// Offsets below which everything is on stable storage.
+/// Holds each partition's recovery point, below which its log is durable.
 pub const RECOVERY_POINT_FILE: &str = "recovery-point-offset-checkpoint";
-/// High watermarks.
+/// Holds each partition's high watermark.
 pub const HIGH_WATERMARK_FILE: &str = "replication-offset-checkpoint";
-/// Log starts.
+/// Holds each partition's log start offset.
 pub const LOG_START_FILE: &str = "log-start-offset-checkpoint";
-/// Identity of the data folder.
+/// Identifies the node and cluster that own the log directory.
 pub const META_FILE: &str = "meta.properties";
-/// Mark of a failed disk: what was written behind the recovery points may not be on it (R6).
+/// Marks a disk failure. Data written after the recovery points may not have reached the disk (R6).
 pub const FAILED_FILE: &str = "sakia-failed";
-/// Under which boot of the kernel the folder was last used.
+/// Holds the kernel boot id under which the log directory was last used.
 pub const BOOT_FILE: &str = "sakia-boot";
-/// How much of the cluster's metadata the folder knows of.
+/// Records the highest cluster metadata index that the log directory has seen.
 pub const METADATA_SEEN_FILE: &str = "metadata-seen";
-/// Mark of a clean stop.
+/// Marks a clean shutdown.
 pub const CLEAN_STOP_FILE: &str = ".kafka_cleanshutdown";
-/// Identity of the topic, in the partition's folder.
+/// Holds the topic id, in each partition directory.
 pub const PARTITION_FILE: &str = "partition.metadata";
 
-/// A state file that is not what it should be.
+/// A checkpoint or marker file is malformed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("line {line} is not what the file should hold")]
+#[error("malformed content at line {line}")]
 pub struct Damage {
-    /// Counted from 1.
+    /// The line number, starting at 1.
     pub line: usize,
 }
 
-/// One offset per partition: the three `…-offset-checkpoint` files.
+/// The contents of an `*-offset-checkpoint` file: one offset per partition.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct OffsetCheckpoint {
-    /// By topic name and partition.
+    /// Offsets keyed by topic name and partition.
     pub offsets: BTreeMap<(String, PartitionIndex), Offset>,
 }
 
 impl OffsetCheckpoint {
-    /// The text of the file.
+    /// Serializes the checkpoint in Kafka's text format.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut text = format!("0\n{}\n", self.offsets.len());
@@ -69,10 +68,10 @@ impl OffsetCheckpoint {
         text.into_bytes()
     }
 
-    /// Reads the text of the file.
+    /// Parses the file contents.
     ///
     /// # Errors
-    /// The first line that is wrong.
+    /// Returns the first malformed line.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
         let text = std::str::from_utf8(bytes).map_err(|_| Damage { line: 1 })?;
         let mut lines = text.lines();
@@ -88,25 +87,25 @@ impl OffsetCheckpoint {
                 return Err(damage);
             }
         }
-        // A text cut inside its last number would otherwise pass as a smaller number.
+        // Require the final newline, or a file truncated inside its last number would parse as a smaller number.
         if offsets.len() != count || !text.ends_with('\n') {
             return Err(Damage { line: offsets.len() + 3 });
         }
         Ok(Self { offsets })
     }
 
-    /// The file's contents; empty, with a warning naming the file, if it is damaged, and without if it is missing.
+    /// Reads the checkpoint. A missing or corrupt file yields an empty checkpoint, and corruption is logged.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(path: &Path) -> io::Result<Self> {
         Ok(read_or_warn(path, Self::decode).await?.unwrap_or_default())
     }
 
-    /// Replaces the file.
+    /// Atomically replaces the file.
     ///
     /// # Errors
-    /// The disk failed; the old file may still stand.
+    /// Returns an I/O error if the write fails. The previous file may still be in place.
     pub async fn write(&self, path: &Path) -> io::Result<()> {
         fs::replace_file(path, self.encode()).await
     }
@@ -119,17 +118,17 @@ fn parse_offset_line(line: &str) -> Option<((String, PartitionIndex), Offset)> {
     Some(((topic.to_owned(), partition), Offset::from_wire(offset.parse().ok()?)?))
 }
 
-/// Which kind of process a data folder belongs to.
+/// The role of the process that owns a log directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FolderRole {
-    /// A broker's; files without a word of it are.
+    /// A broker. This is the default if `process.roles` is absent.
     Broker,
-    /// A controller's.
+    /// A metadata controller.
     Controller,
 }
 
 impl FolderRole {
-    /// As in `process.roles`.
+    /// Returns the role as it is spelled in `process.roles`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -139,21 +138,21 @@ impl FolderRole {
     }
 }
 
-/// Identity of a data folder: `meta.properties`.
+/// The contents of `meta.properties`, which identifies a log directory and its owner.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FolderIdentity {
-    /// Whose folder it is.
+    /// The id of the node that owns the directory.
     pub node: BrokerId,
-    /// In which role; a line of its own for controllers only.
+    /// The owner's role. It is written to the file only for controllers.
     pub role: FolderRole,
-    /// Which cluster's; the text of an id that the controller chose.
+    /// The cluster id, as generated by the controller.
     pub cluster: String,
-    /// The folder's own id.
+    /// The unique id of this directory.
     pub directory: Uuid,
 }
 
 impl FolderIdentity {
-    /// The text of the file.
+    /// Serializes the properties in Kafka's text format.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self { node, role, cluster, directory } = self;
@@ -164,10 +163,10 @@ impl FolderIdentity {
         format!("version=1\nnode.id={node}\ncluster.id={cluster}\ndirectory.id={directory}\n{role}").into_bytes()
     }
 
-    /// Reads the text of the file; unknown keys and comments are passed over.
+    /// Parses the file contents, ignoring comments and unknown keys.
     ///
     /// # Errors
-    /// A key is missing or not what it should be: its number in the order of `encode`.
+    /// Fails if a key is missing or invalid. The reported line is the key's position in the output of `encode`.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
         let text = std::str::from_utf8(bytes).map_err(|_| Damage { line: 1 })?;
         let value = |key: &str| {
@@ -189,48 +188,50 @@ impl FolderIdentity {
         Ok(Self { node, role, cluster, directory })
     }
 
-    /// The folder's identity; `None` if it has none. A damaged one is `None` with a warning.
+    /// Reads `meta.properties`. Returns `None` if the file is missing or corrupt, and logs corruption.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(folder: &Path) -> io::Result<Option<Self>> {
         read_or_warn(&folder.join(META_FILE), Self::decode).await
     }
 
-    /// Replaces the file.
+    /// Atomically replaces `meta.properties`.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an I/O error if the file cannot be written.
     pub async fn write(&self, folder: &Path) -> io::Result<()> {
         fs::replace_file(&folder.join(META_FILE), self.encode()).await
     }
 }
 
-/// How much of the cluster's metadata this folder knows of: every topic whose partition has a folder here was created at or
-/// below `index`. An image that knows less says nothing about topics that it does not hold (R22).
+/// The latest cluster metadata that a log directory has seen.
+///
+/// Every topic with a partition in the directory was created at or below `index`. A topic's absence from an older
+/// metadata image therefore does not mean that it was deleted (R22).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MetadataSeen {
-    /// Which life of the controller's log.
+    /// The incarnation of the controller's metadata log.
     pub incarnation: Uuid,
-    /// How much of it.
+    /// The highest metadata index seen in that incarnation.
     pub index: MetadataIndex,
-    /// Whether a controller was met that knew less: it was restored from an old copy, and topics that it does not know may be
-    /// alive. Stays until a person removes the file.
+    /// Whether the broker has seen a controller with older metadata. Such a controller was restored from a backup, so
+    /// topics unknown to it may still be in use. The flag stays set until an operator removes the file.
     pub is_lost: bool,
 }
 
 impl MetadataSeen {
-    /// The text of the file.
+    /// Serializes the checkpoint as `key=value` lines.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self { incarnation, index, is_lost } = self;
         format!("version=1\nincarnation={incarnation}\nindex={index}\nlost={is_lost}\n").into_bytes()
     }
 
-    /// Reads the text of the file.
+    /// Parses the file contents.
     ///
     /// # Errors
-    /// The first line that is wrong.
+    /// Returns the first malformed line.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
         let text = std::str::from_utf8(bytes).map_err(|_| Damage { line: 1 })?;
         let mut lines = text.split('\n');
@@ -242,60 +243,62 @@ impl MetadataSeen {
         let incarnation = Uuid::parse(next(2, "incarnation")?).ok_or(Damage { line: 2 })?;
         let index = next(3, "index")?.parse().ok().and_then(MetadataIndex::from_wire).ok_or(Damage { line: 3 })?;
         let is_lost = next(4, "lost")?.parse().map_err(|_| Damage { line: 4 })?;
-        // A number cut short would pass as a smaller one.
+        // Require the final newline, so that a truncated file is never accepted.
         let whole = version == "1" && text.ends_with('\n');
         whole.then_some(Self { incarnation, index, is_lost }).ok_or(Damage { line: 1 })
     }
 
-    /// What the file says; `None` if there is none. A damaged one is `None` with a warning.
+    /// Reads the checkpoint. Returns `None` if the file is missing or corrupt, and logs corruption.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(folder: &Path) -> io::Result<Option<Self>> {
         read_or_warn(&folder.join(METADATA_SEEN_FILE), Self::decode).await
     }
 
-    /// Replaces the file.
+    /// Atomically replaces the file.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an I/O error if the file cannot be written.
     pub async fn write(&self, folder: &Path) -> io::Result<()> {
         fs::replace_file(&folder.join(METADATA_SEEN_FILE), self.encode()).await
     }
 }
 
-/// The kernel's name of a boot, 36 characters, as text with a line feed: while it is the same, whatever a process had written
-/// stands on after its end.
+/// The kernel boot id, stored as 36 characters and a newline.
+///
+/// While the boot id is unchanged, completed writes survive the process that made them, even if they were not synced.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Boot(String);
 
 impl Boot {
-    /// Where Linux says it.
+    /// The file in which Linux exposes the boot id.
     const FILE: &str = "/proc/sys/kernel/random/boot_id";
 
-    /// The one that runs; `None` where the system does not say.
+    /// Returns the current boot id, or `None` if the system does not expose one.
     pub async fn present() -> Option<Self> {
         let bytes = fs::read_file(Path::new(Self::FILE)).await.ok()?;
         Self::decode(&bytes).ok()
     }
 
-    /// The one that used a folder last; `None` if it does not say. A damaged file is `None` with a warning.
+    /// Reads the boot id under which a log directory was last used. Returns `None` if the file is missing or corrupt,
+    /// and logs corruption.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(folder: &Path) -> io::Result<Option<Self>> {
         read_or_warn(&folder.join(BOOT_FILE), Self::decode).await
     }
 
-    /// Writes it into a folder.
+    /// Records this boot id in a log directory.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an I/O error if the file cannot be written.
     pub async fn write(&self, folder: &Path) -> io::Result<()> {
         fs::replace_file(&folder.join(BOOT_FILE), format!("{}\n", self.0).into_bytes()).await
     }
 
-    /// The text.
+    /// Returns the boot id without the trailing newline.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -309,24 +312,24 @@ impl Boot {
     }
 }
 
-/// The mark of a clean stop: every log of the folder was synced and its state files written.
+/// The clean shutdown marker. Its presence means that every log in the directory was synced and checkpointed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CleanStop {
-    /// The broker epoch that stopped (R3); `None` if it never registered.
+    /// The broker epoch at shutdown (R3), or `None` if the broker never registered.
     pub broker_epoch: Option<BrokerEpoch>,
 }
 
 impl CleanStop {
-    /// The text of the file.
+    /// Serializes the marker in Kafka's JSON format.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         format!("{{\"version\":0,\"brokerEpoch\":{}}}", BrokerEpoch::to_wire(self.broker_epoch)).into_bytes()
     }
 
-    /// Reads the text of the file.
+    /// Parses the file contents.
     ///
     /// # Errors
-    /// It is not such a text; the stop is then not believed to have been clean.
+    /// Fails if the contents are malformed. The shutdown is then treated as unclean.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
         let text: String = std::str::from_utf8(bytes).map_err(|_| Damage { line: 1 })?.split_whitespace().collect();
         let inner = text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).ok_or(Damage { line: 1 })?;
@@ -342,11 +345,12 @@ impl CleanStop {
         Ok(Self { broker_epoch: BrokerEpoch::from_wire(epoch) })
     }
 
-    /// Takes the mark away and says what it was. Called at start before anything is written, so that a crash from here on
-    /// is seen as one. `None`: the folder was not stopped cleanly.
+    /// Removes the marker and returns it, or returns `None` if the last shutdown was unclean.
+    ///
+    /// Call this at startup before any write, so that a later crash is detected as an unclean shutdown.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an I/O error if a file system operation fails.
     pub async fn take(folder: &Path) -> io::Result<Option<Self>> {
         let path = folder.join(CLEAN_STOP_FILE);
         let mark = read_or_warn(&path, Self::decode).await?;
@@ -357,25 +361,25 @@ impl CleanStop {
         Ok(mark)
     }
 
-    /// Leaves the mark. Called last, when every log of the folder is closed.
+    /// Writes the marker. Call this last, after every log in the directory has been closed.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an I/O error if the file cannot be written.
     pub async fn leave(&self, folder: &Path) -> io::Result<()> {
         fs::replace_file(&folder.join(CLEAN_STOP_FILE), self.encode()).await
     }
 }
 
-/// The text of `partition.metadata`.
+/// Serializes the contents of `partition.metadata`.
 #[must_use]
 pub fn encode_topic_id(topic: TopicId) -> Vec<u8> {
     format!("version: 0\ntopic_id: {topic}").into_bytes()
 }
 
-/// Reads `partition.metadata`.
+/// Parses the contents of `partition.metadata`.
 ///
 /// # Errors
-/// It is not such a text.
+/// Returns the first malformed line.
 pub fn decode_topic_id(bytes: &[u8]) -> Result<TopicId, Damage> {
     let text = std::str::from_utf8(bytes).map_err(|_| Damage { line: 1 })?;
     let mut lines = text.lines();
@@ -383,7 +387,7 @@ pub fn decode_topic_id(bytes: &[u8]) -> Result<TopicId, Damage> {
     lines.next().and_then(|line| line.strip_prefix("topic_id: ")).and_then(Uuid::parse).ok_or(Damage { line: 2 })
 }
 
-/// The decoded file; `None` if it is missing or, with a warning naming it, damaged.
+/// Reads and decodes a file. Returns `None` if it is missing or corrupt, and logs corruption.
 pub(super) async fn read_or_warn<T, E: std::fmt::Display>(
     path: &Path,
     decode: impl FnOnce(&[u8]) -> Result<T, E>,
@@ -396,7 +400,7 @@ pub(super) async fn read_or_warn<T, E: std::fmt::Display>(
     match decode(&bytes) {
         Ok(value) => Ok(Some(value)),
         Err(damage) => {
-            tracing::warn!(file = %path.display(), %damage, "a state file is damaged and is rebuilt");
+            tracing::warn!(file = %path.display(), %damage, "state file is corrupt; rebuilding it");
             Ok(None)
         }
     }
@@ -416,27 +420,27 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_boot_is_believed_only_whole() {
+    fn truncated_or_malformed_boot_id_is_rejected() {
         let text = b"0e9a3c5e-0f5b-4b38-9d4e-8b9a3e1c2d7f\n";
         assert_eq!(Boot::decode(text).unwrap().as_str(), "0e9a3c5e-0f5b-4b38-9d4e-8b9a3e1c2d7f");
         for len in 0..text.len() {
-            assert!(Boot::decode(&text[..len]).is_err(), "cut at {len}");
+            assert!(Boot::decode(&text[..len]).is_err(), "truncated at {len}");
         }
         assert!(Boot::decode(b"0e9a3c5e/0f5b-4b38-9d4e-8b9a3e1c2d7f\n").is_err());
     }
 
     #[test]
-    fn offset_checkpoints_are_kafkas_text_and_read_back() {
+    fn offset_checkpoint_round_trips_in_kafka_format() {
         let text = offsets().encode();
         assert_eq!(text, b"0\n3\n__consumer_offsets 7 9\norders 0 4500\norders 11 0\n");
         assert_eq!(OffsetCheckpoint::decode(&text), Ok(offsets()));
     }
 
     #[test]
-    fn an_offset_checkpoint_cut_anywhere_is_recognised() {
+    fn truncated_or_malformed_offset_checkpoint_is_rejected() {
         let text = offsets().encode();
         for len in 0..text.len() {
-            assert!(OffsetCheckpoint::decode(&text[..len]).is_err(), "cut at {len}");
+            assert!(OffsetCheckpoint::decode(&text[..len]).is_err(), "truncated at {len}");
         }
         for damaged in
             [&b"\xffgarbage"[..], b"0\n1\norders 0\n", b"0\n1\norders x 3\n", b"0\n1\norders 0 -3\n", b"1\n0\n"]
@@ -446,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn the_identity_of_a_folder_reads_back_also_from_kafkas_own_file() {
+    fn meta_properties_round_trip_and_parse_kafka_files() {
         let identity = FolderIdentity {
             role: FolderRole::Broker,
             node: BrokerId::new(1),
@@ -463,12 +467,12 @@ mod tests {
         assert_eq!(FolderIdentity::decode(kafka.as_bytes()), Ok(identity.clone()));
         let text = identity.encode();
         for len in 0..text.len() - 1 {
-            assert!(FolderIdentity::decode(&text[..len]).is_err(), "cut at {len}");
+            assert!(FolderIdentity::decode(&text[..len]).is_err(), "truncated at {len}");
         }
     }
 
     #[test]
-    fn the_clean_stop_names_the_broker_epoch_and_a_damaged_one_is_no_clean_stop() {
+    fn clean_shutdown_marker_round_trips_and_rejects_truncation() {
         let mark = CleanStop { broker_epoch: Some(BrokerEpoch::new(42)) };
         assert_eq!(mark.encode(), br#"{"version":0,"brokerEpoch":42}"#);
         assert_eq!(CleanStop::decode(&mark.encode()), Ok(mark));
@@ -482,20 +486,20 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_of_the_metadata_reads_back_and_is_never_read_as_less() {
+    fn metadata_checkpoint_round_trips_and_rejects_truncation() {
         for is_lost in [false, true] {
             let incarnation = Uuid::from_bytes([7; 16]);
             let seen = MetadataSeen { incarnation, index: MetadataIndex::new(4711), is_lost };
             let text = seen.encode();
             assert_eq!(MetadataSeen::decode(&text), Ok(seen));
             for len in 0..text.len() {
-                assert!(MetadataSeen::decode(&text[..len]).is_err(), "cut at {len}");
+                assert!(MetadataSeen::decode(&text[..len]).is_err(), "truncated at {len}");
             }
         }
     }
 
     #[test]
-    fn the_topic_id_of_a_partition_reads_back() {
+    fn partition_metadata_round_trips() {
         let id = Uuid::from_bytes([9; 16]);
         assert_eq!(decode_topic_id(&encode_topic_id(id)), Ok(id));
         for len in 0..encode_topic_id(id).len() {

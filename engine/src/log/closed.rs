@@ -1,8 +1,9 @@
-//! Closed segments, for whoever copies them to the slow store (KIP-405).
+//! Access to closed segments for upload to tiered storage (KIP-405).
 //!
-//! Path: `closed_behind` names the next one → its batches by `read` → `snapshot_at` its end. Segments that stand there may be deleted here
-//! by `apply_retention`.
-//! Invariant: a segment is named only when it is on stable storage, and never changes.
+//! The uploader finds the next segment with `next_closed_segment`, reads its batches with `read`, and gets the producer
+//! snapshot for its end offset from `snapshot_at`. `apply_retention` may delete the local copy after the upload.
+//!
+//! A segment is returned only once it is durable, and it is immutable from then on.
 
 use std::io::ErrorKind;
 
@@ -13,19 +14,20 @@ use sakia_protocol::ids::Offset;
 use crate::log::segment::{FileKind, Stage};
 use crate::log::{Log, LogError, snapshot};
 
-/// A segment that takes no more batches.
+/// A segment that no longer accepts appends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClosedSegment {
-    /// Offset of its first record.
+    /// The segment's base offset.
     pub base: Offset,
-    /// Offset behind its last.
+    /// The offset after the segment's last record.
     pub next: Offset,
-    /// Bytes of its batches.
+    /// The total size of the segment's batches.
     pub bytes: u32,
 }
 
 impl Log {
-    /// The first closed segment that holds a record at or above `from`, if it ends at or below `below`.
+    /// Returns the first closed segment with a record at or above `from`, if it is finalized and ends at or below
+    /// `below`.
     #[must_use]
     pub fn closed_behind(&self, from: Offset, below: Offset) -> Option<ClosedSegment> {
         let state = self.0.state.borrow();
@@ -36,26 +38,31 @@ impl Log {
         is_ready.then_some(ClosedSegment { base: segment.base, next, bytes: segment.end.get() })
     }
 
-    /// The largest timestamp of a closed segment (ms); `None` if its records have none.
+    /// Returns the largest timestamp (ms) in a closed segment, or `None` if its records have no timestamps.
     ///
     /// # Errors
-    /// `Unreadable`: its index cannot be read at present.
+    /// [`LogError::Unreadable`] if the segment's index cannot be read.
     pub async fn newest_of(&self, segment: ClosedSegment) -> Result<Option<i64>, LogError> {
         self.max_timestamp_of(segment.base).await
     }
 
-    /// The producer snapshot of a segment's end. Segments that came back from the bucket have none, and get one.
+    /// Returns the producer snapshot for a segment's end offset. Backfilled segments have none, so it is built on
+    /// demand.
     ///
     /// # Errors
-    /// `Unreadable`: it cannot be read at present, nor can what it is made of; `OutOfRange`: the log ends before it; `Damaged`; `Closed`; `Offline`.
+    /// [`LogError::Unreadable`] or [`LogError::Corrupt`] if the snapshot, or the data needed to build it, cannot be
+    /// read. [`LogError::OutOfRange`] if the log ends before `end`. [`LogError::Closed`] or [`LogError::Offline`] if
+    /// the log is closed or offline.
     pub async fn snapshot_at(&self, end: Offset) -> Result<Bytes, LogError> {
-        // Its folder may be another topic's by now, or gone, which would look like a failed disk.
+        // The directory of a closed log may be deleted or reused by another topic, which would look like a disk
+        // failure.
         self.check_open()?;
         let file = FileKind::Snapshot.path(&self.0.folder, end);
         match fs::read_file(&file).await {
             Ok(read) => Ok(read.into()),
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                // In its turn: who led may be cutting the log by now, and what is told of records that go would be believed of others.
+                // Take the lock because a former leader may be truncating the log. A snapshot of truncated records
+                // would later be applied to the records that replace them.
                 let _upkeep = self.0.upkeep.take().await;
                 self.check_open()?;
                 if end > self.stored() {
@@ -69,7 +76,7 @@ impl Log {
         }
     }
 
-    /// Bytes of the batches from the segment on that holds `from`.
+    /// Returns the total size of the segment that contains `from` and all later segments.
     #[must_use]
     pub fn bytes_from(&self, from: Offset) -> u64 {
         let state = self.0.state.borrow();

@@ -1,10 +1,12 @@
-//! Truncation: a follower gives up the end of its log because its leader's history parts from it there (R5).
+//! Log truncation, used when a follower's log has diverged from its leader's (R5).
 //!
-//! Path: called between two fetches. Waits for the write in flight, reads from disk what the shorter log needs (where the cut
-//! lies, the partial block, producers), then switches the state at once, then makes the files follow: later segments go from the
-//! last to the first, so that a crash midway leaves a longer or the right prefix, never a hole.
-//! Invariant: memory that was lent stays as it is; what is appended after the cut goes to a fresh chunk.
-//! Nothing may be appended meanwhile (asserted). A dropped truncation leaves the log offline.
+//! Truncation runs between two fetches. It waits for the write in flight, reads what the shorter log needs from disk
+//! (the truncation position, the last partial block and the producer state), switches the in-memory state in one step,
+//! and then updates the files. Segments are deleted newest first, so a crash leaves a prefix of the log and never a
+//! gap.
+//!
+//! Leased memory is never modified: later appends go to a new chunk. Appending during a truncation is an assertion
+//! failure, and cancelling a truncation takes the log offline.
 
 use std::collections::BTreeSet;
 
@@ -23,19 +25,19 @@ use crate::log::upkeep::{list_snapshots, remove_if_there, remove_segment};
 use crate::log::walk::walk;
 use crate::log::{AtLeastOne, Health, Log, LogError, snapshot};
 
-/// How a log begins again without records on the disk.
+/// The state with which a log restarts after all its local records are discarded.
 pub struct Anew {
-    /// Where it goes on.
+    /// The offset at which the next record will be appended.
     pub at: Offset,
-    /// First offset of the log; what lies between is in the slow store.
+    /// The log start offset. Records in `start..at` are in tiered storage.
     pub start: Offset,
-    /// Leaderships that wrote what lies below `at`.
+    /// The leader epochs of the records below `at`.
     pub epochs: EpochCache,
-    /// Producers as they were at `at`, if that is known.
+    /// The producer state at offset `at`, if known.
     pub producers: Option<Producers>,
 }
 
-/// Where the log ends after the cut, and what it needs there.
+/// The log's end position, index, last partial block and producer state after a truncation.
 struct Cut {
     segment: Offset,
     position: Position,
@@ -46,13 +48,16 @@ struct Cut {
 }
 
 impl Log {
-    /// Gives up everything from `to` on, or from the start of the batch that holds `to`. Below the log's start: the log is empty then
-    /// and starts at `to`. Lowers `recovery_point`: the owner writes that checkpoint before it appends again.
+    /// Removes the batch that contains `to` and everything after it.
+    ///
+    /// If `to` is below the log start offset, the log becomes empty and starts at `to`. This may lower the recovery
+    /// point, so the caller must checkpoint it before appending again.
     ///
     /// # Errors
-    /// `Unreadable`, `Damaged`: nothing was cut. `Closed`; `Offline`.
+    /// [`LogError::Unreadable`] or [`LogError::Corrupt`] if the log cannot be read; nothing is truncated.
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn truncate(&self, to: Offset) -> Result<(), LogError> {
-        // Before anything is looked at: retention may go beyond the cut while this waits.
+        // Lock before reading any offset, because retention may advance past `to` while this call waits.
         let upkeep = self.0.upkeep.take().await;
         if to < self.local_start() {
             drop(upkeep);
@@ -68,7 +73,7 @@ impl Log {
         if to >= self.appended() {
             return Ok(());
         }
-        // The part below the cut that is only in memory goes to disk first; then the disk is the whole truth.
+        // Write buffered records below `to` first, so that the truncation can be planned from the disk alone.
         while self.stored() < to {
             self.write_round_with_pen().await?;
         }
@@ -87,21 +92,22 @@ impl Log {
         Ok(())
     }
 
-    /// Gives up everything and starts again, empty, at `at`: a follower whose end lies below its leader's start.
+    /// Discards all records and restarts the log at `at`. A follower does this when its log ends below the leader's log
+    /// start offset.
     ///
     /// # Errors
-    /// `Closed`; `Offline`.
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn restart_empty(&self, at: Offset) -> Result<(), LogError> {
         self.restart(Anew { at, start: at, epochs: EpochCache::default(), producers: None }).await
     }
 
-    /// Gives up everything on the disk, and goes on behind what the slow store holds.
+    /// Discards all local records and restarts the log after the records that are in tiered storage.
     ///
     /// # Errors
-    /// `Closed`; `Offline`.
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn restart(&self, anew: Anew) -> Result<(), LogError> {
         let at = anew.at;
-        assert!(anew.start <= at, "a log does not start behind its end");
+        assert!(anew.start <= at, "log start offset must not exceed the log end offset");
         let _upkeep = self.0.upkeep.take().await;
         let _pen = self.0.pen.take().await;
         self.check_open()?;
@@ -119,7 +125,7 @@ impl Log {
             self.written(fs::replace_file(&path, snapshot::encode(producers)).await)?;
         }
         let file = self.writable(at).await?;
-        file.truncate(0).await.map_err(|error| self.fail("cut", &self.segment_path(at), &error))?;
+        file.truncate(0).await.map_err(|error| self.fail("truncation", &self.segment_path(at), &error))?;
         self.sync_file(&file, at).await?;
         self.sync_folder().await?;
         self.written(fs::replace_file(&self.0.folder.join(EPOCH_FILE), self.epoch_text()).await)?;
@@ -134,11 +140,11 @@ impl Log {
     async fn plan_cut(&self, to: Offset) -> Result<Cut, LogError> {
         let segment = {
             let state = self.0.state.borrow();
-            // A cut at the base of a segment leaves nothing of it, so the one before is continued.
+            // Truncating to a segment's base offset removes that segment, so the previous one becomes active.
             let found = state.segments.partition_point(|segment| segment.base < to);
             state.segments[found.saturating_sub(1)].base
         };
-        // Nothing of it may be written yet, then there is no file.
+        // The segment has no file yet if none of its batches has been written.
         self.writable(segment).await?;
         let (index, position, end) = self.find_cut(segment, to).await?;
         let file = self.readable(segment).await?;
@@ -148,7 +154,7 @@ impl Log {
         Ok(Cut { segment, position, end, index, partial, producers })
     }
 
-    /// The index of the shorter segment, its length, and the log's end.
+    /// Returns the truncated segment's index and length, and the new log end offset.
     async fn find_cut(&self, segment: Offset, to: Offset) -> Result<(SegmentIndex, Position, Offset), LogError> {
         let file = self.readable(segment).await?;
         let (mut index, limit) = {
@@ -156,7 +162,7 @@ impl Log {
             let index = state.segment(segment).and_then(|segment| segment.index.clone());
             (index.unwrap_or_else(|| SegmentIndex::new(segment)), state.stored_end(segment))
         };
-        // The entry itself stays: its batch ends below the cut.
+        // Keep the index entry itself, because its batch ends below the truncation offset.
         index.cut(index.position_before(to.previous().unwrap_or(Offset::ZERO)).saturating_add(1));
         let mut at = index.last_entry().map_or(Position::ZERO, |(_, position)| Position::new(position));
         let mut len = SCAN_BYTES;
@@ -173,7 +179,7 @@ impl Log {
             if batches.position() == 0 {
                 let need = BatchHeader::parse(&bytes).map_or(0, |batch| batch.len);
                 if need <= bytes.len() || need > limit.since(at) {
-                    return Err(self.damaged(segment, at, "no whole batch"));
+                    return Err(self.damaged(segment, at, "incomplete batch"));
                 }
                 len = need;
             }
@@ -182,7 +188,7 @@ impl Log {
         Ok((index, limit, to))
     }
 
-    /// What a replay of the log up to `end` knows of producers.
+    /// Rebuilds the producer state at offset `end` from the latest usable snapshot and the batches after it.
     pub(super) async fn producers_at(&self, end: Offset) -> Result<Producers, LogError> {
         let start = self.local_start();
         let listed = self.written(list_snapshots(&self.0.folder).await)?;
@@ -217,7 +223,9 @@ impl Log {
         }
         self.sync_folder().await?;
         let file = self.writable(base).await?;
-        file.truncate(position.in_file()).await.map_err(|error| self.fail("cut", &self.segment_path(base), &error))?;
+        file.truncate(position.in_file())
+            .await
+            .map_err(|error| self.fail("truncation", &self.segment_path(base), &error))?;
         self.sync_file(&file, base).await?;
         self.written(fs::replace_file(&self.0.folder.join(EPOCH_FILE), self.epoch_text()).await)
     }
@@ -235,11 +243,11 @@ impl Log {
 }
 
 impl State {
-    /// Switches to the shorter log. Returns the segments that are gone.
+    /// Applies a truncation to the in-memory state and returns the base offsets of the removed segments.
     fn cut(&mut self, cut: Cut) -> Vec<Offset> {
-        assert!(cut.segment <= cut.end && cut.end <= self.stored, "a cut lies inside the stored log");
+        assert!(cut.segment <= cut.end && cut.end <= self.stored, "truncation offset must be within the written log");
         self.cuts += 1;
-        // Only when the start lies inside the batch that goes.
+        // This lowers the log start offset only if it was inside a removed batch.
         self.start = self.start.min(cut.end);
         self.tail.cut(cut.partial);
         let kept = self.segments.partition_point(|segment| segment.base <= cut.segment);
@@ -287,7 +295,7 @@ impl State {
     }
 }
 
-/// Keeps appends away while the log is being cut; one that is dropped midway takes the log offline.
+/// Marks a truncation as in progress. Dropping the guard without calling `end` takes the log offline.
 struct Cutting<'a> {
     log: &'a Log,
     ended: bool,
@@ -309,7 +317,7 @@ impl Drop for Cutting<'_> {
         self.log.0.state.borrow_mut().cutting = false;
         let mut health = self.log.0.health.borrow_mut();
         if !self.ended && *health == Health::Open {
-            *health = Health::Offline("a truncation was abandoned".to_owned());
+            *health = Health::Offline("a truncation was cancelled".to_owned());
         }
     }
 }

@@ -1,55 +1,54 @@
-//! The leader-epoch cache of one log: which leadership wrote which offsets. With it a follower finds where its log parts
-//! from its leader's.
+//! The leader epoch cache, which maps each leader epoch to its first offset. Followers use it to find where their log
+//! diverges from the leader's.
 //!
-//! Pure. Kept beside the log as `leader-epoch-checkpoint`, Kafka's text:
+//! This module performs no I/O. The cache is stored as `leader-epoch-checkpoint` in Kafka's format:
 //! ```text
 //! 0               version
 //! 2               number of entries
 //! 0 0             epoch, start offset
 //! 3 1500
 //! ```
-//! Invariant: epochs and start offsets of the entries rise strictly. An entry's records end where the next one starts.
+//! Epochs and start offsets are strictly increasing. Each epoch ends at the start offset of the next entry.
 
 use sakia_io::planted::{Planted, is_planted};
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
 use crate::log::limits::EPOCH_ENTRIES_MAX;
 
-/// Name of the file in the partition's folder.
+/// The name of the checkpoint file in the partition directory.
 pub const EPOCH_FILE: &str = "leader-epoch-checkpoint";
 
-/// One leadership that wrote something.
+/// A cache entry for a leader epoch in which at least one record was appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EpochStart {
-    /// The leadership.
     pub epoch: LeaderEpoch,
-    /// Offset of its first record.
+    /// The offset of the epoch's first record.
     pub start: Offset,
 }
 
-/// The checkpoint file is not believed.
+/// The leader epoch checkpoint file is malformed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("line {line} is not what a leader epoch checkpoint holds")]
+#[error("malformed leader epoch checkpoint at line {line}")]
 pub struct EpochFileDamage {
-    /// Counted from 1.
+    /// The line number, starting at 1.
     pub line: usize,
 }
 
-/// The epochs of one log, oldest first.
+/// The leader epochs of one log, oldest first.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct EpochCache {
     entries: Vec<EpochStart>,
 }
 
 impl EpochCache {
-    /// Takes note that records from `start` on were written in `epoch`. Nothing changes if that is the latest one.
-    /// Returns whether the file must be written again.
+    /// Records that `epoch` starts at offset `start`, unless it is already the latest epoch. Returns whether the
+    /// checkpoint file needs to be rewritten.
     pub fn assign(&mut self, epoch: LeaderEpoch, start: Offset) -> Changed {
         if let Some(latest) = self.entries.last() {
             if latest.epoch == epoch || (latest.epoch > epoch && is_planted(Planted::OldResultApplied)) {
                 return Changed::No;
             }
-            assert!(latest.epoch < epoch, "leader epochs of a log never go back: {epoch} after {}", latest.epoch);
+            assert!(latest.epoch < epoch, "leader epoch must not decrease: {epoch} after {}", latest.epoch);
         }
         while self.entries.last().is_some_and(|last| last.start >= start) {
             self.entries.pop();
@@ -61,21 +60,23 @@ impl EpochCache {
         Changed::Yes
     }
 
-    /// The epoch of the last record, if there is one.
+    /// Returns the entry for the latest epoch, if any.
     #[must_use]
     pub fn latest(&self) -> Option<EpochStart> {
         self.entries.last().copied()
     }
 
-    /// The epoch that wrote the record at `offset`.
+    /// Returns the leader epoch of the record at `offset`.
     #[must_use]
     pub fn epoch_at(&self, offset: Offset) -> Option<LeaderEpoch> {
         let found = self.entries.partition_point(|entry| entry.start <= offset);
         Some(self.entries[found.checked_sub(1)?].epoch)
     }
 
-    /// Kafka's OffsetForLeaderEpoch: the largest epoch here at or below `epoch`, and the offset where it ends; `log_end` for
-    /// the latest. An epoch below all of them is answered with itself and the start of the first. `None`: no such epoch here.
+    /// Returns the largest cached epoch at or below `epoch` and its end offset, as Kafka's OffsetForLeaderEpoch does.
+    ///
+    /// The latest epoch ends at `log_end`. An epoch older than every entry is returned unchanged, with the start offset
+    /// of the first entry. Returns `None` if the cache is empty or `epoch` is newer than every entry.
     #[must_use]
     pub fn end_of(&self, epoch: LeaderEpoch, log_end: Offset) -> Option<(LeaderEpoch, Offset)> {
         let latest = self.entries.last()?;
@@ -88,14 +89,14 @@ impl EpochCache {
         Some((floor, end))
     }
 
-    /// The log now ends at `end`: forgets what began at or behind it.
+    /// Removes the epochs that start at or above `end`.
     pub fn cut_end(&mut self, end: Offset) {
         while self.entries.last().is_some_and(|last| last.start >= end) {
             self.entries.pop();
         }
     }
 
-    /// The log now starts at `start`: the epoch that reaches over it begins there, older ones are forgotten.
+    /// Removes the epochs that end at or below `start`, and makes the epoch that contains `start` begin there.
     pub fn cut_start(&mut self, start: Offset) {
         let found = self.entries.partition_point(|entry| entry.start <= start);
         let Some(first) = found.checked_sub(1) else { return };
@@ -103,25 +104,25 @@ impl EpochCache {
         self.entries[0].start = start;
     }
 
-    /// Number of entries.
+    /// Returns the number of cached epochs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether no record was written yet.
+    /// Returns whether the cache has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Oldest first.
+    /// Returns the entries, oldest first.
     #[must_use]
     pub fn entries(&self) -> &[EpochStart] {
         &self.entries
     }
 
-    /// The text of the checkpoint file.
+    /// Serializes the cache in Kafka's checkpoint format.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut text = format!("0\n{}\n", self.entries.len());
@@ -131,10 +132,10 @@ impl EpochCache {
         text.into_bytes()
     }
 
-    /// Reads the checkpoint file.
+    /// Parses the checkpoint file.
     ///
     /// # Errors
-    /// The first line that cannot be right; the caller then rebuilds the cache from the log.
+    /// Returns the first malformed line. The caller then rebuilds the cache from the log.
     pub fn decode(bytes: &[u8]) -> Result<Self, EpochFileDamage> {
         let text = std::str::from_utf8(bytes).map_err(|_| EpochFileDamage { line: 1 })?;
         let mut lines = text.lines();
@@ -152,7 +153,7 @@ impl EpochCache {
             }
             cache.entries.push(entry);
         }
-        // A text cut within its last number would otherwise pass as a smaller number.
+        // Require the final newline, or a file truncated inside its last number would parse as a smaller number.
         if cache.entries.len() != count || !text.ends_with('\n') {
             return Err(EpochFileDamage { line: cache.entries.len() + 3 });
         }
@@ -161,7 +162,7 @@ impl EpochCache {
 }
 
 impl FromIterator<(LeaderEpoch, Offset)> for EpochCache {
-    /// Leaderships in their order, each with the offset of its first record.
+    /// Builds a cache from `(epoch, start offset)` pairs in ascending order.
     fn from_iter<T: IntoIterator<Item = (LeaderEpoch, Offset)>>(starts: T) -> Self {
         let mut cache = Self::default();
         for (epoch, start) in starts {
@@ -173,19 +174,19 @@ impl FromIterator<(LeaderEpoch, Offset)> for EpochCache {
 
 #[cfg(test)]
 impl EpochCache {
-    /// The same from plain numbers.
+    /// Builds a cache from raw `(epoch, start offset)` pairs.
     pub(crate) fn of(starts: &[(i32, i64)]) -> Self {
         starts.iter().map(|(epoch, start)| (LeaderEpoch::new(*epoch), Offset::new(*start))).collect()
     }
 }
 
-/// Whether a call changed something that is also kept in a file.
+/// Whether a call modified state that is also persisted in a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum Changed {
-    /// It did.
+    /// The file is now out of date.
     Yes,
-    /// It did not.
+    /// The file does not need to be rewritten.
     No,
 }
 
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn end_of_an_epoch_follows_kafkas_rule() {
+    fn epoch_end_offset_matches_kafka() {
         let end = offset(40);
         let cases = [
             (1, Some((1, 10))),
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_that_wrote_nothing_leaves_no_entry() {
+    fn epoch_without_records_is_replaced() {
         let mut cache = cache();
         let _ = cache.assign(epoch(9), offset(30));
         assert_eq!(cache.latest(), Some(EpochStart { epoch: epoch(9), start: offset(30) }));
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_at_both_ends_keep_the_epoch_of_every_remaining_record() {
+    fn truncation_preserves_epochs_of_remaining_records() {
         for start in 0..45 {
             for end in start..45 {
                 let mut cut = cache();
@@ -255,17 +256,17 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_kafkas_text_and_reads_back() {
+    fn checkpoint_round_trips_in_kafka_format() {
         assert_eq!(cache().encode(), b"0\n3\n2 10\n3 20\n7 30\n");
         assert_eq!(EpochCache::decode(&cache().encode()), Ok(cache()));
         assert_eq!(EpochCache::decode(b"0\n0\n"), Ok(EpochCache::default()));
     }
 
     #[test]
-    fn a_file_cut_anywhere_is_recognised() {
+    fn truncated_or_malformed_checkpoint_is_rejected() {
         let bytes = cache().encode();
         for len in 0..bytes.len() {
-            assert!(EpochCache::decode(&bytes[..len]).is_err(), "cut at {len}");
+            assert!(EpochCache::decode(&bytes[..len]).is_err(), "truncated at {len}");
         }
         for damaged in
             [&b"1\n0\n"[..], b"0\n1\n3 x\n", b"0\n2\n3 10\n3 20\n", b"0\n1\n1 1\n2 2\n", b"\xff\xfe", b"0\n-1\n"]

@@ -1,4 +1,4 @@
-//! What can go wrong with a log, in the order of what the caller does next. Pure.
+//! Log errors, classified by how the caller should react to them.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -9,113 +9,116 @@ use thiserror::Error;
 use crate::log::producers::ProducerError;
 use crate::log::tail::TailFull;
 
-/// Linux's numbers of what passes: no memory, too many open files of the system, of the process.
+/// Linux error numbers for transient resource exhaustion: memory, system file table and process file descriptors.
 const ENOMEM: i32 = 12;
 const ENFILE: i32 = 23;
 const EMFILE: i32 = 24;
 
-/// Whether the system lacked files or memory for a moment: no fault of the disk.
+/// Returns whether the error is a transient shortage of memory or file descriptors rather than a disk failure.
 pub(crate) fn is_want(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(ENOMEM | ENFILE | EMFILE))
 }
 
-/// Why a leader's append was refused. Nothing was appended.
+/// The reason that a leader append was rejected. The log is unchanged.
 #[derive(Debug, Error)]
 pub enum AppendError {
-    /// Try again when the disk or the memory budget has caught up.
-    #[error("no room in memory for a batch: {0}")]
+    /// The write buffer is full. Retry after pending writes complete or memory is released.
+    #[error("no buffer space for the batch: {0}")]
     Busy(TailFull),
-    /// The producer's mistake: 45, 47 or 48.
+    /// The batch failed producer state validation (error code 45, 47 or 48).
     #[error(transparent)]
     Producer(#[from] ProducerError),
-    /// `RECORD_LIST_TOO_LARGE` (18): larger than a whole segment.
-    #[error("a batch of {bytes} bytes does not fit a segment of {segment_bytes}")]
+    /// The batch is larger than a segment. Maps to `RECORD_LIST_TOO_LARGE` (18).
+    #[error("batch of {bytes} bytes exceeds the segment size of {segment_bytes} bytes")]
     TooLarge {
-        /// Of the batch.
+        /// The size of the batch.
         bytes: usize,
-        /// `segment.bytes`.
+        /// The configured `segment.bytes`.
         segment_bytes: u32,
     },
-    /// `KAFKA_STORAGE_ERROR` (56): the log is closed, or its folder is offline.
+    /// The log is closed or its log directory is offline. Maps to `KAFKA_STORAGE_ERROR` (56).
     #[error(transparent)]
     Log(#[from] LogError),
 }
 
-/// Why a call on a log failed.
+/// An error from a log operation.
 #[derive(Debug, Clone, Error)]
 pub enum LogError {
-    /// Try again when the disk or the memory budget has caught up.
-    #[error("no room in memory for a batch: {0}")]
+    /// The write buffer is full. Retry after pending writes complete or memory is released.
+    #[error("no buffer space for the batch: {0}")]
     Busy(String),
-    /// `OFFSET_OUT_OF_RANGE` (1).
-    #[error("offset {asked} lies outside {start}..={end}")]
+    /// The offset is outside the log. Maps to `OFFSET_OUT_OF_RANGE` (1).
+    #[error("offset {asked} is out of range {start}..={end}")]
     OutOfRange {
-        /// What was asked for.
+        /// The requested offset.
         asked: Offset,
-        /// Start of the log.
+        /// The log start offset.
         start: Offset,
-        /// Its end.
+        /// The offset at which the log ends.
         end: Offset,
     },
-    /// The record is in the slow store alone: whoever asked reads there.
-    #[error("offset {asked} lies below {local_start}, where this disk begins")]
+    /// The record exists only in tiered storage, and the caller must read it from there.
+    #[error("offset {asked} is below the local log start offset {local_start}")]
     InTier {
-        /// What was asked for.
+        /// The requested offset.
         asked: Offset,
-        /// First offset on the disk.
+        /// The first offset on the local disk.
         local_start: Offset,
     },
-    /// Replicated bytes that do not continue this log. Nothing of them was appended.
-    #[error("replicated bytes do not continue the log: {0}")]
+    /// Replicated batches do not continue this log. None of them was appended.
+    #[error("replicated batches do not continue the log: {0}")]
     Refused(Refusal),
-    /// The log was closed; this call came too late.
+    /// The log was closed before the call could run.
     #[error("the log is closed")]
     Closed,
-    /// Bytes on disk are not what was written there. Other offsets may still be read.
-    #[error("{file} is damaged at position {position}: {what}")]
+    /// Data on disk is corrupt. Other offsets may still be readable.
+    #[error("{file} is corrupt at position {position}: {what}")]
     Damaged {
-        /// The segment.
+        /// The path of the segment file.
         file: PathBuf,
-        /// Where in it.
+        /// The byte position of the corruption in the file.
         position: u64,
-        /// What was found.
+        /// A description of the corruption.
         what: String,
     },
-    /// The disk refused a read. Other offsets may still be read.
-    #[error("cannot read {file}: {what}")]
+    /// A read from disk failed. Other offsets may still be readable.
+    #[error("failed to read {file}: {what}")]
     Unreadable {
-        /// The file.
+        /// The path that could not be read.
         file: PathBuf,
-        /// What the system said.
+        /// The operating system's error message.
         what: String,
     },
-    /// The log lacks what it held when its process ended: its disk lost or changed it. Nothing was repaired yet: first the
-    /// controller must know that this replica is not what it was (R3).
-    #[error("{folder} lacks what it held: {what}")]
+    /// The log is missing records that it had when the previous process ended. It has not been repaired, because the
+    /// controller must first learn that this replica lost data (R3).
+    #[error("log in {folder} has lost data: {what}")]
     Lost {
-        /// The partition's folder.
+        /// The partition directory.
         folder: PathBuf,
-        /// What is missing.
+        /// A description of the missing data.
         what: String,
     },
-    /// The folder holds another topic's data under this name: it is not opened.
+    /// The directory belongs to another topic with the same name, so the log was not opened.
     #[error("{folder} belongs to topic {found}, not to {wanted}")]
     OtherTopic {
-        /// The partition's folder.
+        /// The partition directory.
         folder: PathBuf,
-        /// In `partition.metadata`.
+        /// The topic id in `partition.metadata`.
         found: TopicId,
-        /// Asked for.
+        /// The topic id that the caller expected.
         wanted: TopicId,
     },
-    /// R6: a write or sync failed. Final for this log folder: resign, acknowledge nothing more.
-    #[error("the log folder is offline: {0}")]
+    /// A write or sync failed, and the log directory is permanently offline. The broker must resign leadership and stop
+    /// acknowledging writes (R6).
+    #[error("the log directory is offline: {0}")]
     Offline(String),
 }
 
 impl LogError {
-    /// What an error at opening a log means. Nothing was appended to it yet, so one that has passed may be forgotten; damage is of
-    /// this log alone; everything else is the disk's, and final for the folder (R6).
+    /// Classifies an I/O error that occurred while opening a log.
+    ///
+    /// Nothing has been appended yet, so resource exhaustion can be retried. Corruption affects only this log. Any
+    /// other error is a disk failure and takes the log directory offline (R6).
     pub(crate) fn at_opening(folder: &Path, error: &io::Error) -> Self {
         let what = error.to_string();
         match (error.raw_os_error(), error.kind()) {
@@ -131,31 +134,31 @@ impl LogError {
     }
 }
 
-/// What is wrong with replicated bytes.
+/// The reason that replicated batches were rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Refusal {
-    /// They begin elsewhere.
-    #[error("they begin at offset {base}, the log ends at {end}")]
+    /// A batch does not start at the log end offset.
+    #[error("batch starts at offset {base}, but the log ends at {end}")]
     NotAtEnd {
-        /// Their first offset.
+        /// The base offset of the batch.
         base: Offset,
-        /// The log's end.
+        /// The offset at which the batch had to start.
         end: Offset,
     },
-    /// Not only whole batches.
-    #[error("not whole batches after {good} bytes")]
+    /// The data contains an incomplete batch.
+    #[error("incomplete batch after {good} bytes")]
     NotWhole {
-        /// Bytes of whole batches.
+        /// The total size of the complete batches before it.
         good: usize,
     },
-    /// A batch without a leader epoch, or with one below the batch before it.
-    #[error("leader epoch {epoch:?} at offset {base} after {latest:?}")]
+    /// A batch has no leader epoch, or a lower one than the previous batch.
+    #[error("invalid leader epoch {epoch:?} at offset {base}; the latest epoch is {latest:?}")]
     Epoch {
-        /// The batch.
+        /// The base offset of the batch.
         base: Offset,
-        /// Its epoch.
+        /// The leader epoch of the batch.
         epoch: Option<LeaderEpoch>,
-        /// The log's.
+        /// The latest leader epoch before the batch.
         latest: Option<LeaderEpoch>,
     },
 }

@@ -1,9 +1,12 @@
-//! A data folder: who owns it, which partitions it holds, how one is deleted.
+//! Log directory management: locking, listing partitions, and deleting or quarantining them.
 //!
-//! Path: at start the broker takes the folder's lock, takes the mark of a clean stop away, reads the offset checkpoints and
-//! opens the logs that the listing names. Names are Kafka's: `<topic>-<partition>`, `<topic>-<partition>.<hex>-delete` for one that is
-//! being deleted, `….<hex>-stray` for one that the cluster did not know (the number is the time in ms at which it was set aside).
-//! Invariant: a deleted partition leaves its name before its files go, so a crash midway never leaves half a log behind.
+//! At startup the broker locks the directory, removes the clean shutdown marker, reads the offset checkpoints and opens
+//! the logs that it finds. Directory names follow Kafka: `<topic>-<partition>` for a live partition,
+//! `<topic>-<partition>.<hex>-delete` for one being deleted, and `<topic>-<partition>.<hex>-stray` for one unknown to
+//! the cluster. In a stray name, `<hex>` is the time of the rename in milliseconds.
+//!
+//! A partition directory is renamed before its files are deleted, so a crash never leaves a partial log under a live
+//! name.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,28 +21,28 @@ use crate::log::checkpoint::{
 use crate::log::recovery::create_folder;
 use crate::log::{LastRun, Opening};
 
-/// Longest topic name that Kafka allows; a deleted one is cut to fit the file system.
+/// The longest topic name that Kafka allows. Names of deleted and stray directories are shortened to this length.
 const TOPIC_LEN_MAX: usize = 249;
 const DELETE_ENDING: &str = "-delete";
 const STRAY_ENDING: &str = "-stray";
 
-/// A partition's folder.
+/// The name of a partition directory, `<topic>-<partition>`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct PartitionFolder {
-    /// Name of the topic.
+    /// The topic name.
     pub topic: String,
-    /// Its partition.
+    /// The partition index.
     pub partition: PartitionIndex,
 }
 
 impl PartitionFolder {
-    /// The folder's name.
+    /// Formats the directory name.
     #[must_use]
     pub fn name(&self) -> String {
         format!("{}-{}", self.topic, self.partition)
     }
 
-    /// Reads a folder's name; `None` if it is no partition's.
+    /// Parses a directory name. Returns `None` if it is not the name of a live partition.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         let (topic, partition) = name.rsplit_once('-')?;
@@ -53,12 +56,12 @@ impl PartitionFolder {
     }
 }
 
-/// A partition's folder that was set aside.
+/// A partition directory that was renamed because the cluster does not know its partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StrayFolder {
-    /// The folder's name.
+    /// The directory name, including the `-stray` suffix.
     pub name: String,
-    /// When it was set aside, by the wall clock.
+    /// The wall-clock time at which the directory was marked as stray.
     pub since_ms: i64,
 }
 
@@ -69,14 +72,15 @@ impl StrayFolder {
         Some(Self { name: name.to_owned(), since_ms })
     }
 
-    /// Whether it was this partition's, by name: whose topic's it was its `partition.metadata` says.
+    /// Returns whether the directory name matches `partition`. Only `partition.metadata` can confirm the topic id.
     #[must_use]
     pub fn was(&self, partition: &PartitionFolder) -> bool {
         self.name == aside(partition, self.since_ms.cast_unsigned(), STRAY_ENDING)
     }
 }
 
-/// The name of a folder that is no partition's any more. A long topic is cut, never its partition: that one alone tells its folders apart.
+/// Builds the name of a deleted or stray directory. A long topic name is shortened, but the partition index is always
+/// kept because it distinguishes the topic's directories.
 fn aside(partition: &PartitionFolder, number: u64, ending: &str) -> String {
     let ending = format!("-{}.{number:016x}{ending}", partition.partition);
     let mut name = partition.topic.clone();
@@ -84,7 +88,7 @@ fn aside(partition: &PartitionFolder, number: u64, ending: &str) -> String {
     name + &ending
 }
 
-/// One data folder of this process.
+/// A log directory that this process has locked.
 pub struct DataFolder {
     path: PathBuf,
     _lock: FolderLock,
@@ -98,17 +102,19 @@ pub struct DataFolder {
 }
 
 impl DataFolder {
-    /// Takes the folder: its lock, its mark of a clean stop, its offset checkpoints; leaves the name of the boot. Creates it if it is not there, and finishes
-    /// deletions that a crash interrupted.
+    /// Opens and locks the log directory, creating it if necessary.
+    ///
+    /// This removes the clean shutdown marker, records the current boot id, completes interrupted deletions and reads
+    /// the offset checkpoints.
     ///
     /// # Errors
-    /// `WouldBlock`: another process has it. Else the disk failed.
+    /// `WouldBlock` if another process holds the lock, or any other I/O error if the disk fails.
     pub async fn open(path: &Path) -> io::Result<Self> {
         if !fs::exists(path).await? {
             create_folder(path).await?;
         }
         let lock = fs::lock(path).await?;
-        // Before anything is written: a crash from here on must be seen as one.
+        // Remove the marker before any write, so that a later crash is detected as an unclean shutdown.
         let clean_stop = CleanStop::take(path).await?;
         let boot = Boot::present().await;
         let last_boot = Boot::read(path).await?;
@@ -133,25 +139,25 @@ impl DataFolder {
         })
     }
 
-    /// Where it is.
+    /// Returns the path of the log directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The mark that was found; `None` after a crash.
+    /// Returns the clean shutdown marker found at startup, or `None` after an unclean shutdown.
     #[must_use]
     pub fn clean_stop(&self) -> Option<CleanStop> {
         self.clean_stop
     }
 
-    /// The boot under which this process runs; `None` where the system does not say.
+    /// Returns the current kernel boot id, or `None` if the system does not expose one.
     #[must_use]
     pub fn boot(&self) -> Option<&Boot> {
         self.boot.as_ref()
     }
 
-    /// What is known for opening one partition's log.
+    /// Returns the checkpointed offsets and shutdown state needed to recover a partition's log.
     #[must_use]
     pub fn opening(&self, partition: &PartitionFolder) -> Opening {
         let key = (partition.topic.clone(), partition.partition);
@@ -169,19 +175,20 @@ impl DataFolder {
         }
     }
 
-    /// Remembers that a write or sync failed here, so that the next start writes again what the disk may have given up.
+    /// Records that a write or sync failed, so that the next startup rewrites data that the kernel may have discarded.
     ///
     /// # Errors
-    /// The disk failed here as well.
+    /// Returns an I/O error if the file cannot be written.
     pub async fn leave_failed(path: &Path) -> io::Result<()> {
-        let text = "A write or sync in this folder failed. The next start writes everything behind the recovery points again.\n";
+        let text = "A write or sync failed in this log directory. The next startup rewrites all data after the recovery \
+             points.\n";
         fs::replace_file(&path.join(FAILED_FILE), text.into()).await
     }
 
-    /// Forgets that, once every log is synced and closed.
+    /// Removes the failure marker. Call this only after every log has been synced and closed.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an I/O error if a file system operation fails.
     pub async fn forget_failed(&self) -> io::Result<()> {
         if self.has_failed {
             fs::remove_file(&self.path.join(FAILED_FILE)).await?;
@@ -190,10 +197,10 @@ impl DataFolder {
         Ok(())
     }
 
-    /// Replaces the three offset checkpoints.
+    /// Replaces the recovery point, log start offset and high watermark checkpoints.
     ///
     /// # Errors
-    /// The disk failed; old files may still stand.
+    /// Returns an I/O error if a write fails. Previous versions of the files may still be in place.
     pub async fn write_checkpoints(&self, checkpoints: &Checkpoints) -> io::Result<()> {
         checkpoints.recovery_points.write(&self.path.join(RECOVERY_POINT_FILE)).await?;
         checkpoints.log_starts.write(&self.path.join(LOG_START_FILE)).await?;
@@ -201,18 +208,18 @@ impl DataFolder {
     }
 }
 
-/// The partitions that have a folder, sorted by name.
+/// Lists the live partition directories, sorted by name.
 ///
 /// # Errors
-/// The disk failed.
+/// Returns an I/O error if a file system operation fails.
 pub async fn partitions(data_folder: &Path) -> io::Result<Vec<PartitionFolder>> {
     folders(data_folder, PartitionFolder::parse).await
 }
 
-/// The folders that were set aside.
+/// Lists the stray partition directories.
 ///
 /// # Errors
-/// The disk failed.
+/// Returns an I/O error if a file system operation fails.
 pub async fn strays(data_folder: &Path) -> io::Result<Vec<StrayFolder>> {
     folders(data_folder, StrayFolder::parse).await
 }
@@ -222,25 +229,25 @@ async fn folders<T>(data_folder: &Path, parse: impl Fn(&str) -> Option<T>) -> io
     Ok(entries.iter().filter(|entry| entry.is_dir).filter_map(|entry| parse(&entry.name)).collect())
 }
 
-/// Sets a partition's folder aside, whose log is not open: it has another name, and what is in it stays. Nothing if there is no
-/// such folder.
+/// Renames a partition directory to a stray name and keeps its contents. The log must not be open. Does nothing if the
+/// directory does not exist.
 ///
 /// # Errors
-/// The disk failed.
+/// Returns an I/O error if a file system operation fails.
 pub async fn set_aside(data_folder: &Path, partition: &PartitionFolder, now_ms: i64) -> io::Result<()> {
     let to = aside(partition, now_ms.max(0).cast_unsigned(), STRAY_ENDING);
     rename(data_folder, &partition.name(), &to).await.map(drop)
 }
 
-/// Gives a folder that was set aside its partition's name again. Nothing if it is gone.
+/// Renames a stray directory back to its partition's name. Does nothing if the directory does not exist.
 ///
 /// # Errors
-/// The disk failed.
+/// Returns an I/O error if a file system operation fails.
 pub async fn take_back(data_folder: &Path, stray: &StrayFolder, partition: &PartitionFolder) -> io::Result<()> {
     rename(data_folder, &stray.name, &partition.name()).await.map(drop)
 }
 
-/// Gives a folder another name, for good. Whether it was there.
+/// Durably renames a directory and returns whether it existed.
 async fn rename(data_folder: &Path, from: &str, to: &str) -> io::Result<bool> {
     match fs::rename(&data_folder.join(from), &data_folder.join(to)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -250,30 +257,30 @@ async fn rename(data_folder: &Path, from: &str, to: &str) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Whose log a partition's folder holds; `None` if it is not there, or does not say.
+/// Reads the topic id of a partition directory. Returns `None` if `partition.metadata` is missing or corrupt.
 ///
 /// # Errors
-/// The disk failed.
+/// Returns an I/O error if the file exists but cannot be read.
 pub async fn topic_of(folder: &Path) -> io::Result<Option<TopicId>> {
     read_or_warn(&folder.join(PARTITION_FILE), decode_topic_id).await
 }
 
-/// What `DataFolder::write_checkpoints` writes: every partition of the folder, whichever shard owns it.
+/// The offset checkpoints of a log directory. They cover the partitions of all shards.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Checkpoints {
-    /// `Log::recovery_point`.
+    /// The `Log::recovery_point` of each partition.
     pub recovery_points: OffsetCheckpoint,
-    /// `Log::start`.
+    /// The `Log::log_start_offset` of each partition.
     pub log_starts: OffsetCheckpoint,
-    /// High watermarks.
+    /// The high watermark of each partition.
     pub high_watermarks: OffsetCheckpoint,
 }
 
-/// Deletes a partition whose log is closed or was never opened: renames its folder to a name that no partition has, then removes
-/// it. `unique` tells two deletions of one name apart.
+/// Renames a partition directory to a `-delete` name and then removes it. The log must not be open. `unique`
+/// distinguishes repeated deletions of the same partition name.
 ///
 /// # Errors
-/// The disk failed; the rest is removed at the next start.
+/// Returns an I/O error if the disk fails. The next startup removes what remains of a renamed directory.
 pub async fn delete_partition(data_folder: &Path, partition: &PartitionFolder, unique: u64) -> io::Result<()> {
     let to = aside(partition, unique, DELETE_ENDING);
     if rename(data_folder, &partition.name(), &to).await? {
@@ -287,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folder_names_are_kafkas() {
+    fn partition_dir_names_match_kafka() {
         let folder = |topic: &str, partition| PartitionFolder {
             topic: topic.to_owned(),
             partition: PartitionIndex::new(partition),
@@ -312,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_set_aside_says_since_when_and_whose_it_was() {
+    fn stray_dir_name_encodes_partition_and_time() {
         let folder = PartitionFolder { topic: "t".repeat(249), partition: PartitionIndex::new(7) };
         for partition in [folder, PartitionFolder::parse("orders-0").unwrap()] {
             let name = aside(&partition, 0x0191_2345_6789, STRAY_ENDING);

@@ -1,63 +1,64 @@
-//! The two sparse indexes of one segment: offset to position, timestamp to offset.
+//! The sparse offset index and time index of a segment.
 //!
-//! Pure. The active segment's indexes live in memory and reach the disk at roll, checkpoint and clean stop, in Kafka's
-//! layout, so that Kafka's tools read them. Both may be rebuilt from the log at any time; a damaged file is no loss.
+//! This module performs no I/O. The active segment's indexes are kept in memory and written at roll, checkpoint and
+//! clean shutdown. The files use Kafka's layout, so Kafka's tools can read them. A corrupt index is rebuilt from the
+//! log.
 //! ```text
-//! .index      relative offset i32 BE | position i32 BE             8 bytes an entry
-//! .timeindex  timestamp ms i64 BE    | relative offset i32 BE     12 bytes an entry
+//! .index      relative offset i32 BE | position i32 BE             8 bytes per entry
+//! .timeindex  timestamp ms i64 BE    | relative offset i32 BE     12 bytes per entry
 //! ```
-//! An offset entry names the *last* offset of a batch and the position where that batch begins. A time entry (t, o) says:
-//! no batch up to the one that ends at o has a timestamp above t. Invariant: entries rise strictly in offset, positions and
-//! timestamps never fall.
+//! An offset entry holds the *last* offset of a batch and the position at which that batch starts. A time entry `(t,
+//! o)` means that no batch up to the one ending at `o` has a timestamp above `t`. Offsets are strictly increasing, and
+//! positions and timestamps never decrease.
 
 use sakia_protocol::ids::Offset;
 
 use crate::log::limits::INDEX_INTERVAL_BYTES;
 
-/// Bytes of one entry of the offset index.
+/// The size of an offset index entry.
 pub const OFFSET_ENTRY_BYTES: usize = 8;
-/// Bytes of one entry of the time index.
+/// The size of a time index entry.
 pub const TIME_ENTRY_BYTES: usize = 12;
 
-/// A segment of this length without an offset entry is suspicious.
+/// An empty offset index is rebuilt if its segment is larger than this.
 const FEW_BATCHES_BYTES: u32 = 64 * 1024;
 
-/// What the indexes need to know of one batch.
+/// The fields of a batch that are needed to index it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexedBatch {
-    /// Offset of its last record.
+    /// The offset of the batch's last record.
     pub last: Offset,
-    /// Where it begins in the segment.
+    /// The byte position of the batch in the segment.
     pub position: u32,
-    /// Its length in bytes.
+    /// The size of the batch in bytes.
     pub len: u32,
-    /// The largest timestamp in it (ms), or -1.
+    /// The largest timestamp in the batch (ms), or -1 if it has none.
     pub max_timestamp_ms: i64,
 }
 
-/// The largest timestamp of a segment and the last offset of the batch that holds it.
+/// The largest timestamp in a segment and the location of the batch that contains it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MaxTimestamp {
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
-    /// Last offset of the first batch with this timestamp.
+    /// The last offset of the first batch with this timestamp.
     pub offset: Offset,
 }
 
-/// Why an index file is not believed.
+/// The reason that an index file failed validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IndexDamage {
-    /// Not a whole number of entries.
-    #[error("the length is no multiple of the entry size")]
+    /// The file ends with a partial entry.
+    #[error("file length is not a multiple of the entry size")]
     Length,
-    /// No entry, for a segment that should have some.
-    #[error("there is no entry")]
+    /// The index is empty although the segment is expected to have entries.
+    #[error("index is empty")]
     Empty,
-    /// An offset, position or timestamp goes back or is negative.
-    #[error("an entry goes back")]
+    /// An offset, position or timestamp is negative or out of order.
+    #[error("entries are out of order")]
     Order,
-    /// An entry lies behind the end of the segment.
-    #[error("an entry lies behind the end of the segment")]
+    /// An entry points past the end of the segment.
+    #[error("entry points past the end of the segment")]
     BehindEnd,
 }
 
@@ -74,7 +75,7 @@ struct TimeEntry {
     relative: u32,
 }
 
-/// Both indexes of one segment.
+/// The in-memory offset index and time index of one segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SegmentIndex {
     base: Offset,
@@ -85,19 +86,20 @@ pub struct SegmentIndex {
 }
 
 impl SegmentIndex {
-    /// Empty indexes of a segment that begins at `base`.
+    /// Creates empty indexes for a segment with base offset `base`.
     #[must_use]
     pub fn new(base: Offset) -> Self {
         Self { base, offsets: Vec::new(), times: Vec::new(), bytes_since_entry: 0, max_timestamp: None }
     }
 
-    /// The segment's base offset.
+    /// Returns the segment's base offset.
     #[must_use]
     pub fn base(&self) -> Offset {
         self.base
     }
 
-    /// Takes note of the next batch. As in Kafka, an entry is made when more than the interval lies behind the last one.
+    /// Indexes the next batch. As in Kafka, an entry is added once more than the index interval has been appended since
+    /// the previous entry.
     pub fn add(&mut self, batch: IndexedBatch) {
         if batch.max_timestamp_ms >= 0 && self.max_timestamp.is_none_or(|max| batch.max_timestamp_ms > max.timestamp_ms)
         {
@@ -106,8 +108,8 @@ impl SegmentIndex {
         if self.bytes_since_entry > INDEX_INTERVAL_BYTES {
             let entry = OffsetEntry { relative: self.relative(batch.last), position: batch.position };
             if let Some(last) = self.offsets.last() {
-                assert!(last.relative < entry.relative, "offsets rise in a segment");
-                assert!(last.position < entry.position, "positions rise in a segment");
+                assert!(last.relative < entry.relative, "offsets must increase within a segment");
+                assert!(last.position < entry.position, "positions must increase within a segment");
             }
             self.offsets.push(entry);
             self.add_time_entry();
@@ -116,7 +118,7 @@ impl SegmentIndex {
         self.bytes_since_entry = self.bytes_since_entry.saturating_add(batch.len);
     }
 
-    /// Where to begin a scan for `offset`: the start of a batch that ends at or before it, or 0.
+    /// Returns the position from which to scan for `offset`: the start of a batch that ends at or before it, or 0.
     #[must_use]
     pub fn position_before(&self, offset: Offset) -> u32 {
         let Some(delta) = offset.since(self.base) else { return 0 };
@@ -124,15 +126,14 @@ impl SegmentIndex {
         found.checked_sub(1).map_or(0, |at| self.offsets[at].position)
     }
 
-    /// The first batch start behind `position` that an entry names.
+    /// Returns the first indexed batch position greater than `position`.
     #[must_use]
     pub fn position_behind(&self, position: u32) -> Option<u32> {
         let found = self.offsets.partition_point(|entry| entry.position <= position);
         self.offsets.get(found).map(|entry| entry.position)
     }
 
-    /// The batch start furthest into the segment that an entry names at or below `position`, for jumps towards a bound;
-    /// with the last offset of that batch.
+    /// Returns the last offset and position of the last indexed batch that starts at or before `position`.
     #[must_use]
     pub fn entry_at_or_below(&self, position: u32) -> Option<(Offset, u32)> {
         let found = self.offsets.partition_point(|entry| entry.position <= position);
@@ -140,27 +141,29 @@ impl SegmentIndex {
         Some((self.absolute(entry.relative), entry.position))
     }
 
-    /// The last offset named by an entry and the start of its batch: where recovery of a part may begin.
+    /// Returns the last offset and position of the last indexed batch. Recovery can resume scanning from there.
     #[must_use]
     pub fn last_entry(&self) -> Option<(Offset, u32)> {
         self.offsets.last().map(|entry| (self.absolute(entry.relative), entry.position))
     }
 
-    /// An offset up to which (inclusive) no batch has a timestamp above `timestamp_ms`; the segment's base if unknown.
+    /// Returns an offset up to which (inclusive) no batch has a timestamp above `timestamp_ms`, or the base offset if
+    /// no entry qualifies.
     #[must_use]
     pub fn offset_before_timestamp(&self, timestamp_ms: i64) -> Offset {
         let found = self.times.partition_point(|entry| entry.timestamp_ms <= timestamp_ms);
         found.checked_sub(1).map_or(self.base, |at| self.absolute(self.times[at].relative))
     }
 
-    /// The largest timestamp so far.
+    /// Returns the largest timestamp indexed so far.
     #[must_use]
     pub fn max_timestamp(&self) -> Option<MaxTimestamp> {
         self.max_timestamp
     }
 
-    /// Forgets every entry at or behind `position`. The largest timestamp is that of the remaining entries; the caller adds
-    /// the batches behind `last_entry` again, which is at most one interval and one batch.
+    /// Removes all entries at or after `position` and resets the largest timestamp to that of the remaining entries.
+    ///
+    /// The caller must re-add the batches from `last_entry` on, which span at most one index interval plus one batch.
     pub fn cut(&mut self, position: u32) {
         let kept = self.offsets.partition_point(|entry| entry.position < position);
         self.offsets.truncate(kept);
@@ -171,13 +174,14 @@ impl SegmentIndex {
         self.bytes_since_entry = 0;
     }
 
-    /// Whether `last_entry` names this batch with another offset: index files have no checksum.
+    /// Returns whether `last_entry` points to this batch but has a different offset. Index files have no checksum, so
+    /// recovery uses this check to detect corruption.
     #[must_use]
     pub fn contradicts(&self, batch: &IndexedBatch) -> bool {
         self.last_entry().is_some_and(|(last, position)| position == batch.position && last != batch.last)
     }
 
-    /// Adds a batch that `last_entry` may already name: used when a scan begins at that very batch.
+    /// Indexes a batch unless `last_entry` already points to it, as it does for the first batch of a resumed scan.
     pub fn add_again(&mut self, batch: IndexedBatch) {
         if self.last_entry().is_some_and(|(_, position)| position == batch.position) {
             self.bytes_since_entry = batch.len;
@@ -186,7 +190,7 @@ impl SegmentIndex {
         self.add(batch);
     }
 
-    /// The file `.index`.
+    /// Serializes the `.index` file.
     #[must_use]
     pub fn encode_offsets(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.offsets.len() * OFFSET_ENTRY_BYTES);
@@ -197,7 +201,7 @@ impl SegmentIndex {
         bytes
     }
 
-    /// The file `.timeindex`. Its last entry is the largest timestamp of the whole segment, as Kafka writes it at roll.
+    /// Serializes the `.timeindex` file. As in Kafka, the last entry holds the segment's largest timestamp.
     #[must_use]
     pub fn encode_times(&self) -> Vec<u8> {
         let mut complete = self.times.clone();
@@ -215,18 +219,20 @@ impl SegmentIndex {
         bytes
     }
 
-    /// Reads both files back and checks them against the segment: `len` bytes of whole batches.
+    /// Parses both index files and validates them against a segment of `len` bytes.
     ///
     /// # Errors
-    /// What is wrong with them; the caller then rebuilds the index from the log.
+    /// Returns the failed check. The caller then rebuilds the indexes from the log.
     pub fn decode(base: Offset, len: u32, offsets: &[u8], times: &[u8]) -> Result<Self, IndexDamage> {
-        // A file of zeros, as a disk may lose it. Believed, its records would be the oldest of all, and deleted for their age.
+        // A power loss can leave a zero-filled file. Accepting it would date the segment to 1970, and retention would
+        // delete it.
         if times == [0_u8; TIME_ENTRY_BYTES] {
             return Err(IndexDamage::Empty);
         }
         let offsets = decode_offsets(offsets, len)?;
         let times = decode_times(times)?;
-        // Only a segment without timestamps has no time entry, only one of few batches no offset entry: those are read again.
+        // The indexes are legitimately empty only if the segment has no timestamps or few batches. Rebuild them to be
+        // sure.
         if (times.is_empty() && len > 0) || (offsets.is_empty() && len > FEW_BATCHES_BYTES) {
             return Err(IndexDamage::Empty);
         }
@@ -251,8 +257,8 @@ impl SegmentIndex {
     }
 
     fn relative(&self, offset: Offset) -> u32 {
-        let delta = offset.since(self.base).expect("a segment holds no offset below its base");
-        u32::try_from(delta.get()).expect("a segment is rolled before its relative offsets leave 31 bits")
+        let delta = offset.since(self.base).expect("offset must not be below the segment's base offset");
+        u32::try_from(delta.get()).expect("segment must roll before relative offsets overflow 31 bits")
     }
 
     fn absolute(&self, relative: u32) -> Offset {
@@ -324,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_never_begins_behind_the_batch_that_holds_the_offset() {
+    fn lookup_position_is_at_or_before_the_target_batch() {
         let index = filled(40);
         for offset in 1000..1120 {
             let start = i64::from(index.position_before(Offset::new(offset)));
@@ -335,13 +341,13 @@ mod tests {
     }
 
     #[test]
-    fn entries_name_last_offset_and_start_of_a_batch_as_kafka_writes_them() {
+    fn offset_entries_match_kafka_layout() {
         let bytes = filled(8).encode_offsets();
         assert_eq!(bytes, [0, 0, 0, 11, 0, 0, 0x11, 0x94, 0, 0, 0, 20, 0, 0, 0x23, 0x28]);
     }
 
     #[test]
-    fn no_batch_up_to_the_offset_found_is_younger_than_the_timestamp() {
+    fn time_lookup_skips_no_batch_with_a_later_timestamp() {
         let index = filled(40);
         for timestamp in 4990..5110 {
             let upto = index.offset_before_timestamp(timestamp);
@@ -355,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn files_read_back_are_the_same_index() {
+    fn index_files_round_trip() {
         for count in [0, 1, 3, 4, 40] {
             let index = filled(count);
             let len = u32::try_from(count * 1500).unwrap();
@@ -368,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_files_are_recognised() {
+    fn corrupt_index_files_are_rejected() {
         let index = filled(40);
         let (offsets, times) = (index.encode_offsets(), index.encode_times());
         let read = |offsets: &[u8], times: &[u8], len| SegmentIndex::decode(Offset::new(1000), len, offsets, times);
@@ -383,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_index_completed_by_a_scan_equals_one_that_never_held_more() {
+    fn truncated_and_rescanned_index_equals_fresh_index() {
         for kept in 0..40_i64 {
             let mut index = filled(40);
             index.cut(u32::try_from(kept * 1500).unwrap());

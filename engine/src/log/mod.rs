@@ -1,15 +1,26 @@
-//! The log of one partition: the only place where records are kept.
+//! The partition log, which stores a partition's record batches on the local disk.
 //!
-//! Path: a checked batch is copied once into the tail (`state`, `tail`), the writer puts whole blocks of it on disk
-//! (`writer`), leases of the same memory go to the combiner, consumers and followers read tail or disk (`reader`).
-//! Reading order: `segment` (files), `index`, `tail`, `state`, `writer`, `reader`, `sound` (around damage), `search`; then what keeps the log right over
-//! time: `epochs`, `producers`, `snapshot`, `upkeep` (settle, flush, close), `retention`, `closed` (segments for the slow store), `older` (segments that come back), `cut` (truncation), `recovery` and `scan`; and what lies
-//! beside the partitions: `checkpoint`, `folder`.
+//! An append copies a validated batch once into the in-memory tail, and the writer writes the tail to disk in whole
+//! blocks. The combiner leases the same memory for upload. Consumers and followers read from the tail or from disk.
 //!
-//! A log has two ends (Rule: R1): `appended` in memory, `stored` on disk; offsets that leave the broker are stored offsets.
-//! Invariant: bytes of a batch never change once appended (R5). After a failed write or sync every call fails (R6).
-//! Invariant: a log that is opened again after the process died holds every stored batch; after a power loss every batch
-//! below the recovery point; in both cases nothing that was not appended.
+//! | Area | Modules |
+//! | --- | --- |
+//! | Segment files | `segment`, `index` |
+//! | Append path | `state`, `tail`, `writer` |
+//! | Read path | `reader`, `search`, `salvage` |
+//! | Leader epochs and idempotence | `epochs`, `producers`, `snapshot` |
+//! | Flush, deletion and truncation | `maintenance`, `retention`, `truncation` |
+//! | Tiered storage and remote WAL | `closed_segments`, `backfill` |
+//! | Startup | `recovery`, `scan` |
+//! | Log directories | `log_dir`, `checkpoint` |
+//!
+//! # Invariants
+//! - A log has two end offsets: `log_end_offset` in memory and `written_offset` on disk. Only written offsets are
+//!   reported outside the broker (R1).
+//! - The bytes of a batch never change once it is appended (R5).
+//! - After a write or sync fails, every later operation fails (R6).
+//! - After a process crash, the recovered log has every written batch. After a power loss, it has every batch below the
+//!   recovery point. It never contains a batch that was not appended.
 
 pub mod checkpoint;
 mod closed;
@@ -65,29 +76,30 @@ use state::{State, Surroundings};
 use turn::{Bell, Turn};
 use walk::walk;
 
-/// Settings of one log; all of them may change while it is open (`Log::change_settings`).
+/// The configuration of one log. Every value can be changed while the log is open, with `Log::update_config`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogSettings {
-    /// `segment.bytes`, `segment.ms`.
+    /// The segment roll limits, `segment.bytes` and `segment.ms`.
     pub roll: RollSettings,
-    /// A segment with records rolls at the first look so long after it was begun, whatever their timestamps say.
+    /// A non-empty segment is rolled at the first check after it has been open this long, regardless of its timestamps.
     pub open_max: Option<Duration>,
-    /// `retention.bytes`, `retention.ms`.
+    /// The retention limits, `retention.bytes` and `retention.ms`.
     pub retention: RetentionSettings,
-    /// `message.timestamp.type`.
+    /// The topic's `message.timestamp.type`.
     pub timestamp_type: TimestampType,
-    /// `flush.messages`: sync before more records than this are stored but not synced; `None` never.
+    /// `flush.messages`: the log is synced when this many written records are unsynced. `None` disables the limit.
     pub flush_messages: Option<u64>,
-    /// `flush.ms`: `Log::flush_if_due` syncs what is stored longer than this; `None` never.
+    /// `flush.ms`: `Log::flush_if_due` syncs written records once this long has passed since the last sync. `None`
+    /// disables the limit.
     pub flush_age: Option<Duration>,
-    /// What becomes of records whose segments are deleted here.
+    /// Whether records remain available after their local segments are deleted.
     pub older: Older,
-    /// Whether only what stands in the slow store as well is deleted here.
+    /// Whether local segments are deleted only after they have been copied to tiered storage.
     pub deletes_copied_only: bool,
 }
 
 impl Default for LogSettings {
-    /// Kafka's defaults.
+    /// Returns Kafka's default topic configuration.
     fn default() -> Self {
         Self {
             roll: RollSettings { bytes: 1 << 30, age: Duration::from_hours(7 * 24) },
@@ -102,73 +114,75 @@ impl Default for LogSettings {
     }
 }
 
-/// Where records are whose segments were deleted from the disk.
+/// Where records remain after their segments are deleted from the local disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Older {
-    /// Nowhere: the log starts with its first segment, or above.
+    /// The records are gone. The log start offset is at or above the first segment's base offset.
     Gone,
-    /// In the slow store: the log starts below its first segment.
+    /// The records are in tiered storage. The log start offset may be below the first local segment.
     InTier,
 }
 
-/// What is known about the folder's last run when a log is opened.
+/// The state left by the previous process, which determines how a log is recovered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Opening {
-    /// How the last run ended.
+    /// How the previous process ended.
     pub last_run: LastRun,
-    /// From `recovery-point-offset-checkpoint`.
+    /// The partition's entry in `recovery-point-offset-checkpoint`.
     pub recovery_point: Option<Offset>,
-    /// From `log-start-offset-checkpoint`.
+    /// The partition's entry in `log-start-offset-checkpoint`.
     pub log_start: Option<Offset>,
-    /// From `replication-offset-checkpoint`: everything below was stored, so it is there unless the disk lost something.
+    /// The partition's entry in `replication-offset-checkpoint`. All records below it were written, so a shorter log
+    /// has lost data.
     pub high_watermark: Option<Offset>,
-    /// A write or sync failed in the folder: what is read behind the recovery point may be in a cache that a sync has given
-    /// up, so it is written again.
+    /// Whether a write or sync failed in the log directory. Data after the recovery point may then exist only in the
+    /// page cache, so recovery rewrites it.
     pub has_failed: bool,
-    /// The controller counts on this replica: a log that lacks something is not opened.
+    /// Whether the controller assumes that this replica is intact. If so, a log that has lost data fails to open.
     pub is_counted_on: bool,
 }
 
-/// How the last run of a data folder ended.
+/// How the previous process that used a log directory ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum LastRun {
-    /// Every log was closed.
+    /// Every log was closed cleanly.
     Closed,
-    /// The process was killed under the kernel boot that still runs: every write that was completed stands.
+    /// The process died, but the kernel has not rebooted since, so every completed write is intact.
     Killed,
-    /// Nothing is known: the end of the log is wherever whole batches end.
+    /// The machine may have lost power. The log ends after its last valid batch.
     #[default]
     Crashed,
 }
 
-/// A leader's append that succeeded.
+/// The result of a successful leader append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Appended {
-    /// Offset of the first record; the original's for a duplicate.
+    /// The offset of the batch's first record. For a duplicate, this is the offset of the original batch.
     pub base: Offset,
-    /// Offset behind the last; the answer waits until the log is stored or replicated up to here (Rule: R4).
+    /// The offset after the batch's last record. The produce response waits until the log is written or replicated up
+    /// to this offset (R4).
     pub next: Offset,
-    /// The time that a topic with `LogAppendTime` gave the records (ms).
+    /// The timestamp (ms) assigned to the records, if the topic uses `LogAppendTime`.
     pub log_append_time_ms: Option<i64>,
-    /// Whether something was appended.
+    /// Whether the batch was appended or detected as a duplicate.
     pub kind: AppendedAs,
 }
 
-/// Whether a batch was new.
+/// Distinguishes a newly appended batch from a producer retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AppendedAs {
-    /// It stands at the end of the log.
+    /// The batch was appended to the log.
     New,
-    /// It stood in the log already; nothing was appended.
+    /// The batch was already in the log, so nothing was appended.
     Duplicate,
 }
 
-/// How replicated bytes may continue a log.
+/// Whether a follower append may contain offset gaps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Continuation {
-    /// Every batch begins where the one before it ends.
+    /// Each batch must start at the offset where the previous one ends.
     Exact,
-    /// Offsets may be missing between batches, where compaction took them (bytes from a leader only, R9).
+    /// Gaps left by compaction are allowed. This applies only to batches fetched directly from the leader (R9).
     OverGaps,
 }
 
@@ -179,7 +193,7 @@ enum Health {
     Offline(String),
 }
 
-/// One partition's log on its owner shard. Clones are the same log. `!Send`.
+/// A handle to a partition's log. Clones share the same log, which is confined to its owning shard (`!Send`).
 #[derive(Clone)]
 pub struct Log(Rc<Inner>);
 
@@ -191,25 +205,27 @@ struct Inner {
     settings: Cell<LogSettings>,
     state: RefCell<State>,
     health: RefCell<Health>,
-    /// Rings at appends, at writes and when the log closes: the writer waits for it.
+    /// Wakes the writer task after an append, after a completed write, and when the log closes.
     appended: Bell,
-    /// Held while the end of the files changes: a write, a cut.
+    /// Held during a write or truncation, that is, while the end of the log changes on disk.
     pen: Turn,
-    /// Held while state files, syncs and whole segments are dealt with. Taken before `pen`.
+    /// Held while syncing, writing state files, or adding and removing segments. Acquire it before `write_lock`.
     upkeep: Turn,
     settling: Cell<bool>,
     damage_told: RefCell<reader::DamageTold>,
-    /// Where the time of syncs is recorded, if anywhere.
+    /// The histogram for sync latency, if one has been set.
     sync_micros: OnceCell<Histogram>,
 }
 
 impl Log {
-    /// Opens the log in the partition's folder: creates it, or recovers what is there.
+    /// Opens the log in a partition directory, creating it or recovering its existing segments.
     ///
     /// # Errors
-    /// `Offline`: the disk failed. `OtherTopic`: the folder is another topic's. `Unreadable`: want of memory or open files.
-    /// `Lost`: after a run that lost nothing by its end, something is missing; nothing was changed (R3).
-    /// `Damaged`: a file that no run of ours left like that; other damage is no error, it is repaired.
+    /// - [`LogError::Offline`] if the disk fails.
+    /// - [`LogError::TopicIdMismatch`] if the directory belongs to another topic.
+    /// - [`LogError::Unreadable`] if memory or file descriptors are exhausted.
+    /// - [`LogError::DataLoss`] if records are missing that the last shutdown cannot explain. Nothing is modified (R3).
+    /// - [`LogError::Corrupt`] if a file cannot have been written by Sakia. Other corruption is repaired.
     pub async fn open(
         folder: &Path,
         topic: &str,
@@ -236,134 +252,139 @@ impl Log {
         })))
     }
 
-    /// Records from now on how long syncs of segments take.
+    /// Sets the histogram that records segment sync latency in microseconds.
     pub fn time_syncs(&self, micros: Histogram) {
-        // Whoever came first keeps them.
+        // Only the first call takes effect.
         let _ = self.0.sync_micros.set(micros);
     }
 
-    /// Which partition it is.
+    /// Returns the topic id and partition index.
     #[must_use]
     pub fn key(&self) -> PartitionKey {
         self.0.key
     }
 
-    /// Name of its topic.
+    /// Returns the topic name.
     #[must_use]
     pub fn topic(&self) -> &str {
         &self.0.topic
     }
 
-    /// The partition's folder.
+    /// Returns the path of the partition directory.
     #[must_use]
     pub fn folder(&self) -> &Path {
         &self.0.folder
     }
 
-    /// First offset that may be read.
+    /// Returns the first offset that clients may read.
     #[must_use]
     pub fn start(&self) -> Offset {
         self.0.state.borrow().start
     }
 
-    /// First offset that may be read from this disk: above [`Self::start`] where older records are in the slow store alone.
+    /// Returns the first offset readable from the local disk. It exceeds [`Self::log_start_offset`] if earlier records
+    /// exist only in tiered storage.
     #[must_use]
     pub fn local_start(&self) -> Offset {
         self.kept_from().max(self.start())
     }
 
-    /// Where the first batch begins that is still on the disk: below [`Self::start`] after records were deleted.
+    /// Returns the base offset of the first local segment. It can be below [`Self::log_start_offset`] after
+    /// DeleteRecords.
     #[must_use]
     pub fn kept_from(&self) -> Offset {
         self.0.state.borrow().segments.front().expect("a log has an active segment").base
     }
 
-    /// Whether a producer's batch that begins with this sequence, or a later one, was appended.
+    /// Returns whether the producer has already appended a record with this base sequence or a later one.
     #[must_use]
     pub fn is_past(&self, producer: BatchProducer) -> bool {
         self.0.state.borrow().producers.is_past(producer)
     }
 
-    /// End of the log in memory (R1).
+    /// Returns the offset after the last appended record, including records that are not yet written (R1).
     #[must_use]
     pub fn appended(&self) -> Offset {
         self.0.state.borrow().appended
     }
 
-    /// End of the log on disk: what may be reported and served (R1).
+    /// Returns the offset after the last record written to disk, though not necessarily synced. Only records below it
+    /// may be served or reported (R1).
     #[must_use]
     pub fn stored(&self) -> Offset {
         self.0.state.borrow().stored
     }
 
-    /// Everything below survives a power loss; goes into `recovery-point-offset-checkpoint`.
+    /// Returns the offset below which the log survives a power loss. It is saved in `recovery-point-offset-checkpoint`.
     #[must_use]
     pub fn recovery_point(&self) -> Offset {
         self.0.state.borrow().recovery_point
     }
 
-    /// Whether there is no batch.
+    /// Returns whether the local log contains no batches.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.state.borrow().is_empty()
     }
 
-    /// Bytes of all batches. Cost: a look at every segment.
+    /// Returns the total size of all local batches. The cost is linear in the number of segments.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.0.state.borrow().bytes()
     }
 
-    /// Number of segments, the active one included.
+    /// Returns the number of segments, including the active one.
     #[must_use]
     pub fn segments(&self) -> usize {
         self.0.state.borrow().segments.len()
     }
 
-    /// First offset that can still be lent or read without the disk; `None` if nothing is in memory.
+    /// Returns the first offset in the in-memory tail, or `None` if the tail holds no chunk.
     #[must_use]
     pub fn memory_start(&self) -> Option<Offset> {
         self.0.state.borrow().tail.first()
     }
 
-    /// First offset of the oldest open transaction.
+    /// Returns the first offset of the oldest open transaction.
     #[must_use]
     pub fn first_open_transaction(&self) -> Option<Offset> {
         self.0.state.borrow().producers.first_open_transaction()
     }
 
-    /// What is known of producers at the end of the log in memory, as the file of a snapshot.
+    /// Serializes the producer state at the log end offset in the snapshot file format.
     #[must_use]
     pub fn producer_snapshot(&self) -> Vec<u8> {
         snapshot::encode(&self.0.state.borrow().producers)
     }
 
-    /// Number of producer ids that are remembered.
+    /// Returns the number of producer ids in the producer state.
     #[must_use]
     pub fn producer_ids(&self) -> usize {
         self.0.state.borrow().producers.len()
     }
 
-    /// Leader epoch of the last record.
+    /// Returns the leader epoch of the last record.
     #[must_use]
     pub fn latest_epoch(&self) -> Option<LeaderEpoch> {
         self.0.state.borrow().epochs.latest().map(|latest| latest.epoch)
     }
 
-    /// Leader epoch of the record at `offset`.
+    /// Returns the leader epoch of the record at `offset`.
     #[must_use]
     pub fn epoch_at(&self, offset: Offset) -> Option<LeaderEpoch> {
         let state = self.0.state.borrow();
         if offset >= state.appended { None } else { state.epochs.epoch_at(offset) }
     }
 
-    /// Reads the log's leader epochs.
+    /// Calls `read` with the leader epoch cache.
     pub fn with_epochs<T>(&self, read: impl FnOnce(&epochs::EpochCache) -> T) -> T {
         read(&self.0.state.borrow().epochs)
     }
 
-    /// Kafka's OffsetForLeaderEpoch over what is stored: the largest epoch at or below `epoch` and where it ends. A leadership
-    /// that has begun but written nothing counts as the latest.
+    /// Returns the largest epoch at or below `epoch` and its end offset, as Kafka's OffsetForLeaderEpoch does.
+    ///
+    /// The end offset is capped at the written offset. An epoch that has begun but has no records yet counts as the
+    /// latest.
     #[must_use]
     pub fn end_of_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
         let state = self.0.state.borrow();
@@ -381,21 +402,23 @@ impl Log {
         Some((found, end.min(state.stored)))
     }
 
-    /// This broker leads from now on in `epoch`; the epoch gets its entry with its first append.
+    /// Starts leadership in `epoch`. The epoch is added to the leader epoch cache on its first append.
     pub fn begin_epoch(&self, epoch: LeaderEpoch) {
         let mut state = self.0.state.borrow_mut();
         assert!(
             state.epochs.latest().is_none_or(|latest| latest.epoch <= epoch),
-            "a leadership begins above the log's epochs"
+            "new leader epoch must not be below the log's latest epoch"
         );
         state.begun_epoch = Some(epoch);
     }
 
-    /// Appends a client's batch at the end, in leadership `epoch`. Synchronous: one copy into the tail; the answer waits for
-    /// `stored` (or more) to reach `next`.
+    /// Appends a producer's batch in leader epoch `epoch`.
+    ///
+    /// This only copies the batch into the tail. The caller must delay the produce response at least until
+    /// `written_offset` reaches the returned `next`.
     ///
     /// # Errors
-    /// Nothing was appended.
+    /// Returns an [`AppendError`] if the batch is rejected. The log is then unchanged.
     pub fn append_as_leader(
         &self,
         batch: &CheckedBatch,
@@ -405,7 +428,7 @@ impl Log {
         self.check_open()?;
         let settings = self.0.settings.get();
         let mut state = self.0.state.borrow_mut();
-        assert!(state.begun_epoch.is_none_or(|begun| begun == epoch), "a leader appends in the epoch it has begun");
+        assert!(state.begun_epoch.is_none_or(|begun| begun == epoch), "leader must append in the epoch that it began");
         if batch.len() > usize::try_from(settings.roll.bytes).unwrap_or(usize::MAX) {
             return Err(AppendError::TooLarge { bytes: batch.len(), segment_bytes: settings.roll.bytes });
         }
@@ -431,11 +454,14 @@ impl Log {
         Ok(Appended { base, next, log_append_time_ms: broker_time(now_ms), kind: AppendedAs::New })
     }
 
-    /// Appends replicated batches, whose checksums were verified, and returns the new end in memory. If memory runs out midway it
-    /// is below the end of `batches`: the caller comes again with the rest.
+    /// Appends replicated batches and returns the new log end offset. The caller must have verified their checksums.
+    ///
+    /// If buffer space runs out midway, only a prefix is appended, and the caller must retry with the rest.
     ///
     /// # Errors
-    /// Nothing was appended: the bytes do not continue this log, or there is no room for the first batch.
+    /// [`LogError::Rejected`] if the batches do not continue the log, or [`LogError::Busy`] if the first batch does not
+    /// fit in memory. [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline. Nothing is
+    /// appended on error.
     pub fn append_as_follower(&self, batches: &[u8], continuation: Continuation) -> Result<Offset, LogError> {
         self.check_open()?;
         let mut state = self.0.state.borrow_mut();
@@ -457,19 +483,21 @@ impl Log {
         Ok(end)
     }
 
-    /// Lends appended bytes from the batch boundary `from` on (see [`Lent`]): at most `bytes_max`, at least one batch. `None` if there
-    /// is nothing behind `from`, or if it is no longer in memory (`memory_start`).
+    /// Leases in-memory batches starting at the batch boundary `from`, up to `bytes_max` but at least one batch (see
+    /// [`LeasedBatches`]).
+    ///
+    /// Returns `None` if `from` is at the log end or is no longer in memory (see `memory_start`).
     #[must_use]
     pub fn lend(&self, from: Offset, bytes_max: usize) -> Option<Lent> {
         self.0.state.borrow().lend(from, bytes_max)
     }
 
-    /// The settings have changed.
+    /// Replaces the log's configuration.
     pub fn change_settings(&self, settings: LogSettings) {
         self.0.settings.set(settings);
     }
 
-    /// Whether a write or sync failed (R6).
+    /// Returns whether a failed write or sync has taken the log offline (R6).
     #[must_use]
     pub fn is_offline(&self) -> bool {
         matches!(&*self.0.health.borrow(), Health::Offline(_))
@@ -483,7 +511,7 @@ impl Log {
         }
     }
 
-    /// R6: the folder is offline; every later call fails.
+    /// Takes the log offline after an I/O failure, so that every later operation fails (R6).
     fn fail(&self, action: &str, file: &Path, error: &std::io::Error) -> LogError {
         let remedy = sakia_io::write_remedy(error, &self.0.folder);
         let cause = format!("{action} of {} failed: {error}{remedy}", file.display());
@@ -494,7 +522,7 @@ impl Log {
     }
 }
 
-/// Looks at all of the bytes before any is appended.
+/// Validates the offsets and epochs of all batches before any of them is appended.
 fn check_continues(state: &State, batches: &[u8], continuation: Continuation) -> Result<(), LogError> {
     let mut end = state.appended;
     let mut latest = state.epochs.latest().map(|latest| latest.epoch);

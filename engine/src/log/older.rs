@@ -1,14 +1,15 @@
-//! A log that starts below its first segment although nothing took its older records from here: the bucket alone has them, and they come back.
+//! Backfill of records that precede the first local segment and exist only in the remote WAL.
 //!
-//! Path: `expect_older` → `restart` behind them → `put_before`, from the newest to the oldest → `older_is_back`.
+//! The caller announces the missing range with `begin_backfill`, resets the log to start after it, adds segments from
+//! newest to oldest with `prepend_segment`, and ends with `try_finish_backfill`.
 //!
-//! Invariant: what is on the disk is a log without gaps at any moment, since a segment is put before the first one whole or not at all. What
-//! is missing goes with the first segment that retention takes. A mark in the folder tells the next start where the log starts, if no
-//! checkpoint does: whoever took its first segment for its start would have the rest deleted.
+//! Segments are prepended atomically, so the local log never has a gap. If retention deletes the first segment, the
+//! missing records expire with it. A marker file preserves the log start offset in case no checkpoint does. Without it,
+//! recovery would take the first segment as the log start, and the earlier records would be deleted from the bucket.
 //! ```text
 //! 0               version
-//! 4500            first offset of the log
-//! 1700000000000   since when (ms) records are missing
+//! 4500            log start offset
+//! 1700000000000   time (ms) since which records have been missing
 //! ```
 
 use std::io;
@@ -28,10 +29,11 @@ use crate::log::upkeep::remove_if_there;
 use crate::log::walk::walk;
 use crate::log::{Log, LogError, Refusal};
 
-/// The mark, in the partition's folder.
+/// The name of the backfill marker file in the partition directory.
 pub(super) const OLDER_FILE: &str = "older-in-bucket";
 
-/// Where the log of a folder with the mark starts, or lower: then it finds out what was deleted. And since when records are missing, or later.
+/// Reads the log start offset and the backfill start time from the marker. An unreadable marker yields conservative
+/// values: offset 0 and the current time.
 pub(super) async fn read_mark(folder: &Path) -> io::Result<(Offset, i64)> {
     Ok(read_or_warn(&folder.join(OLDER_FILE), decode).await?.unwrap_or_else(|| (Offset::ZERO, wall_clock_ms())))
 }
@@ -50,20 +52,23 @@ fn decode(bytes: &[u8]) -> Result<(Offset, i64), Damage> {
 }
 
 impl Log {
-    /// Whether records before the first segment may have to come back.
+    /// Returns whether a backfill has begun and has not finished.
     #[must_use]
     pub fn expects_older(&self) -> bool {
         self.0.state.borrow().lacks_since_ms.is_some()
     }
 
-    /// Whether some are missing.
+    /// Returns whether records before the first local segment still have to be backfilled.
     #[must_use]
     pub fn lacks_older(&self) -> bool {
         self.expects_older() && self.start() < self.kept_from()
     }
 
-    /// What retention goes by. While records are missing, age counts once they have been for so long: all of them were written before that,
-    /// whatever times they have, and are due together with the first segment.
+    /// Returns the effective retention limits.
+    ///
+    /// Time-based retention is suspended until records have been missing for longer than `retention.ms`. All of them
+    /// were written before the backfill began, so they then expire together with the first segment, whatever their
+    /// timestamps.
     pub(super) fn retention_settings(&self, now_ms: i64) -> RetentionSettings {
         let settings = self.0.settings.get().retention;
         let since_ms = self.0.state.borrow().lacks_since_ms;
@@ -72,10 +77,10 @@ impl Log {
         RetentionSettings { age: settings.age.filter(|age| missing > *age), ..settings }
     }
 
-    /// From now on the log may start below its first segment, at this offset.
+    /// Durably records that the log starts at `start`, which may be below its first local segment.
     ///
     /// # Errors
-    /// `Closed`; `Offline`.
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn expect_older(&self, start: Offset) -> Result<(), LogError> {
         let _upkeep = self.0.upkeep.take().await;
         self.check_open()?;
@@ -85,10 +90,11 @@ impl Log {
         Ok(())
     }
 
-    /// Puts batches before the first segment, as one of their own. They end where it begins, and were verified.
+    /// Adds `batches` as a new segment before the first one. The caller must have verified their checksums.
     ///
     /// # Errors
-    /// `Refused`: they do not, and nothing was changed. `Closed`; `Offline`.
+    /// [`LogError::Rejected`] if the batches are not contiguous or do not end at the first segment's base offset; the
+    /// log is unchanged. [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn put_before(&self, batches: Vec<Bytes>) -> Result<(), LogError> {
         let _upkeep = self.0.upkeep.take().await;
         self.check_open()?;
@@ -100,7 +106,7 @@ impl Log {
             content
         });
         let content = content.await;
-        // The next start removes an index without its segment.
+        // Write the index first. After a crash, recovery removes an index that has no segment.
         self.written(write_index(&self.0.folder, base, &index).await)?;
         self.written(fs::replace_file(&self.segment_path(base), content).await)?;
         let segment = Segment {
@@ -112,10 +118,11 @@ impl Log {
         Ok(())
     }
 
-    /// Whether nothing is missing any more; then nothing is expected any more. Retention may have taken a segment since the last one was put.
+    /// Ends the backfill if no records are missing, and returns whether it did. The check is needed because retention
+    /// may have deleted a segment since the last one was prepended.
     ///
     /// # Errors
-    /// `Closed`; `Offline`.
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn older_is_back(&self) -> Result<bool, LogError> {
         let _upkeep = self.0.upkeep.take().await;
         self.check_open()?;
@@ -129,7 +136,8 @@ impl Log {
     }
 }
 
-/// The index and the length of a segment of these batches, which follow one another and end at `below`. Pure.
+/// Builds the index and computes the length of a segment made of `batches`, which must be contiguous and end at
+/// `below`.
 fn index_of(batches: &[Bytes], below: Offset) -> Result<(SegmentIndex, Position), LogError> {
     let (mut index, mut end): (Option<SegmentIndex>, Option<Offset>) = (None, None);
     let mut at = Position::ZERO;
@@ -159,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mark_says_where_the_log_starts_and_a_damaged_one_says_nothing() {
+    fn backfill_marker_round_trips_and_rejects_corruption() {
         let text = encode(Offset::new(4500), 1_700_000_000_000);
         assert_eq!(text, b"0\n4500\n1700000000000\n");
         assert_eq!(decode(&text), Ok((Offset::new(4500), 1_700_000_000_000)));

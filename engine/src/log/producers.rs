@@ -1,12 +1,17 @@
-//! What one partition knows of its idempotent producers: which batch may come next, and which was already here.
+//! Producer state of a partition: sequence validation and duplicate detection for idempotent producers.
 //!
-//! Pure. Path: checked before a batch is copied into the tail, recorded after. Rebuilt from a snapshot and the batch headers
-//! behind it, so it always equals what a replay of the log gives (`snapshot.rs` is the file).
-//! The rules are Kafka's: the last five batches of a producer are remembered, and an exact repetition of one is answered
-//! with the original's offsets (Rule: R4: when the original would be); an older epoch is fenced; in the same epoch the sequence
-//! follows on, from 2^31-1 to 0; a new epoch starts at 0; of an unknown producer any sequence is taken.
+//! This module performs no I/O. A batch is checked before it is copied into the tail and recorded afterwards. The state
+//! is rebuilt from a snapshot (see `snapshot`) and the batch headers after it, so it always equals the result of
+//! replaying the log.
 //!
-//! Invariant: at most `PRODUCER_IDS_MAX` producers, at most five batches each, oldest first.
+//! The rules are the same as in Kafka:
+//! - A retry of one of a producer's last five batches gets the original offsets, once the original is acknowledged
+//!   (R4).
+//! - A batch with an older producer epoch is fenced.
+//! - Sequence numbers are consecutive within an epoch and wrap from 2^31-1 to 0. A new epoch starts at 0.
+//! - An unknown producer may start at any sequence number.
+//!
+//! The state holds at most `PRODUCER_IDS_MAX` producers, each with at most five batches, oldest first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,27 +21,27 @@ use smallvec::SmallVec;
 
 use crate::log::limits::{PRODUCER_IDS_MAX, PRODUCER_WINDOW_BATCHES};
 
-/// One batch of a producer that stands in the log.
+/// Metadata of an appended batch, retained for duplicate detection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WrittenBatch {
-    /// Sequence number of its last record.
+    /// The sequence number of the batch's last record.
     pub last_sequence: i32,
-    /// Offset of its last record.
+    /// The offset of the batch's last record.
     pub last_offset: Offset,
-    /// Last offset minus base offset.
+    /// The last offset minus the base offset.
     pub offset_delta: OffsetDelta,
-    /// Its largest timestamp (ms).
+    /// The largest timestamp in the batch (ms).
     pub timestamp_ms: i64,
 }
 
 impl WrittenBatch {
-    /// Offset of its first record.
+    /// Returns the offset of the batch's first record.
     #[must_use]
     pub fn base(&self) -> Offset {
         Offset::new(self.last_offset.get() - self.offset_delta.get())
     }
 
-    /// Offset behind it.
+    /// Returns the offset after the batch's last record.
     #[must_use]
     pub fn next(&self) -> Offset {
         self.last_offset.next()
@@ -44,22 +49,22 @@ impl WrittenBatch {
 
     fn first_sequence(&self) -> i32 {
         let first = (i64::from(self.last_sequence) - self.offset_delta.get()).rem_euclid(SEQUENCES);
-        i32::try_from(first).expect("a remainder of 2^31 fits")
+        i32::try_from(first).expect("a value modulo 2^31 fits in i32")
     }
 }
 
-/// One producer as the partition knows it.
+/// The state of one producer in one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Producer {
-    /// The newest epoch seen.
+    /// The latest producer epoch seen.
     pub epoch: ProducerEpoch,
-    /// Its last batches in that epoch, oldest first; empty after a marker that raised the epoch.
+    /// The most recent batches in that epoch, oldest first. Empty after a transaction marker bumps the epoch.
     pub window: SmallVec<[WrittenBatch; PRODUCER_WINDOW_BATCHES]>,
-    /// Timestamp of the last batch or marker (ms); decides when the producer is forgotten.
+    /// The timestamp (ms) of the last batch or marker, which determines when the producer expires.
     pub last_timestamp_ms: i64,
-    /// Epoch of the transaction coordinator that wrote the last marker; -1 if none did.
+    /// The epoch of the transaction coordinator that wrote the last marker, or -1 if there was none.
     pub coordinator_epoch: i32,
-    /// First offset of the transaction that is open.
+    /// The first offset of the producer's open transaction, if any.
     pub open_transaction: Option<Offset>,
 }
 
@@ -81,62 +86,62 @@ impl Producer {
     }
 }
 
-/// What to do with a batch.
+/// The outcome of a successful sequence check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It is new.
+    /// The batch is new and should be appended.
     Append,
-    /// It stands in the log already; the answer names the original.
+    /// The batch is already in the log. The response carries the original's offsets.
     Duplicate(WrittenBatch),
 }
 
-/// Why a batch is refused.
+/// The reason that a batch failed producer state validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProducerError {
-    /// `INVALID_PRODUCER_EPOCH` (47).
-    #[error("producer {id} wrote with epoch {epoch}, epoch {newest} was seen")]
+    /// The producer epoch is outdated. Maps to `INVALID_PRODUCER_EPOCH` (47).
+    #[error("producer {id} epoch {epoch} is older than the current epoch {newest}")]
     Fenced {
-        /// Whose batch.
+        /// The producer that sent the batch.
         id: ProducerId,
-        /// The batch's epoch.
+        /// The producer epoch in the batch.
         epoch: ProducerEpoch,
-        /// The newest one.
+        /// The latest epoch seen for this producer.
         newest: ProducerEpoch,
     },
-    /// `OUT_OF_ORDER_SEQUENCE_NUMBER` (45).
-    #[error("producer {id} wrote sequence {sequence}, {expected} was due")]
+    /// The sequence number is not the next one. Maps to `OUT_OF_ORDER_SEQUENCE_NUMBER` (45).
+    #[error("out-of-order sequence number for producer {id}: got {sequence}, expected {expected}")]
     OutOfOrder {
-        /// Whose batch.
+        /// The producer that sent the batch.
         id: ProducerId,
-        /// Sequence of its first record.
+        /// The base sequence of the batch.
         sequence: i32,
-        /// The one that may come.
+        /// The next valid sequence number.
         expected: i32,
     },
-    /// `INVALID_TXN_STATE` (48): a batch outside the transaction that this producer has open.
-    #[error("producer {id} wrote a plain batch while its transaction is open")]
+    /// A producer with an open transaction sent a non-transactional batch. Maps to `INVALID_TXN_STATE` (48).
+    #[error("producer {id} sent a non-transactional batch during an open transaction")]
     InsideTransaction {
-        /// Whose batch.
+        /// The producer that sent the batch.
         id: ProducerId,
     },
 }
 
-/// Sequence numbers go from 0 to 2^31-1 and begin again.
+/// Sequence numbers range from 0 to 2^31-1 and then wrap around.
 const SEQUENCES: i64 = 1 << 31;
 
-/// All producers of one partition.
+/// The state of all producers of one partition.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Producers {
     entries: BTreeMap<ProducerId, Producer>,
-    /// Where their open transactions begin: each fetch asks for the first.
+    /// The first offsets of open transactions, kept sorted because every fetch needs the smallest.
     open: BTreeSet<Offset>,
 }
 
 impl Producers {
-    /// Decides about a client's batch. Nothing changes.
+    /// Validates a batch's producer epoch and sequence number without modifying the state.
     ///
     /// # Errors
-    /// The batch must not be appended.
+    /// Returns a [`ProducerError`] if the batch must be rejected.
     pub fn check(&self, batch: &BatchHeader) -> Result<Verdict, ProducerError> {
         let Some(BatchProducer { id, epoch, base_sequence: Some(sequence) }) = batch.producer else {
             return Ok(Verdict::Append);
@@ -160,7 +165,7 @@ impl Producers {
         in_order(id, sequence, expected)
     }
 
-    /// Whether this sequence of a producer, or a later one, was recorded.
+    /// Returns whether this base sequence, or a later one, has been recorded for the producer in the same epoch.
     #[must_use]
     pub fn is_past(&self, producer: BatchProducer) -> bool {
         let known = self.entries.get(&producer.id).filter(|known| known.epoch == producer.epoch);
@@ -168,8 +173,8 @@ impl Producers {
         last.zip(producer.base_sequence).is_some_and(|(last, sequence)| is_at_or_after(last, sequence))
     }
 
-    /// Takes note of a batch that now stands in the log, with its final offsets; also of one that was replicated or read
-    /// back, which is not checked again: what stands in the log is the truth.
+    /// Records an appended batch with its final offsets. Replicated and replayed batches are recorded without
+    /// validation, because the log is authoritative.
     pub fn record(&mut self, batch: &BatchHeader) {
         let Some(producer) = batch.producer else { return };
         if batch.attributes.is_control() {
@@ -181,7 +186,7 @@ impl Producers {
         let entry = self.entries.entry(producer.id).or_insert_with(|| Producer::fresh(producer.epoch));
         entry.raise_to(producer.epoch);
         if let Some(last) = entry.last_offset() {
-            assert!(last < batch.base_offset, "a producer's batches are recorded in the order of the log");
+            assert!(last < batch.base_offset, "producer batches must be recorded in log order");
         }
         if entry.window.len() == PRODUCER_WINDOW_BATCHES {
             entry.window.remove(0);
@@ -208,8 +213,10 @@ impl Producers {
         entry.last_timestamp_ms = batch.max_timestamp_ms;
     }
 
-    /// Forgets producers whose last record is older than `after_ms`, unless their transaction is open. Who wrote from `recent` on is kept
-    /// however old the records are: it may be about to repeat them.
+    /// Removes producers whose last record is older than `after_ms` and that have no open transaction.
+    ///
+    /// A producer that appended at or above offset `recent` is kept regardless of its timestamps, because it may still
+    /// retry.
     pub fn expire(&mut self, now_ms: i64, after_ms: i64, recent: Offset) {
         self.entries.retain(|_, producer| {
             producer.open_transaction.is_some()
@@ -218,45 +225,47 @@ impl Producers {
         });
     }
 
-    /// Forgets producers whose last batch lies below `start`. At opening only: a replay from `start` would not know them
-    /// either, while a running leader goes on to recognise their repetitions.
+    /// Removes producers whose last batch is below `start`, as a replay from `start` would.
+    ///
+    /// This is called only during recovery. A running leader keeps such producers so that it still detects their
+    /// retries.
     pub fn forget_below(&mut self, start: Offset) {
         self.entries.retain(|_, producer| {
             producer.open_transaction.is_some() || producer.last_offset().is_none_or(|last| last >= start)
         });
     }
 
-    /// The first offset of the oldest open transaction: the last stable offset lies no higher.
+    /// Returns the first offset of the oldest open transaction, which is an upper bound for the last stable offset.
     #[must_use]
     pub fn first_open_transaction(&self) -> Option<Offset> {
         self.open.first().copied()
     }
 
-    /// What is known of one producer.
+    /// Returns the state of one producer.
     #[must_use]
     pub fn producer(&self, id: ProducerId) -> Option<&Producer> {
         self.entries.get(&id)
     }
 
-    /// All, by id.
+    /// Iterates over all producers in id order.
     pub fn iter(&self) -> impl Iterator<Item = (ProducerId, &Producer)> {
         self.entries.iter().map(|(id, producer)| (*id, producer))
     }
 
-    /// How many are known.
+    /// Returns the number of tracked producers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether none is known.
+    /// Returns whether no producers are tracked.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Puts back an entry of a snapshot: the producer with one of its batches, behind those that are there. Says whether it can follow
-    /// them.
+    /// Restores one snapshot entry, which holds a producer and one of its batches. Returns `false` if the batch cannot
+    /// follow those already restored for that producer.
     pub(super) fn restore(&mut self, id: ProducerId, mut producer: Producer) -> bool {
         if let Some(before) = self.remove(id) {
             let rises = before.epoch == producer.epoch && before.last_offset() < producer.last_offset();
@@ -278,7 +287,8 @@ impl Producers {
         Some(producer)
     }
 
-    /// At the bound the eighth that wrote longest ago goes, so that the search is paid once for many newcomers.
+    /// Evicts the least recently active eighth of the producers when the limit is reached. Evicting in bulk amortizes
+    /// the sort.
     fn make_room(&mut self, newcomer: ProducerId) {
         if self.entries.len() < PRODUCER_IDS_MAX || self.entries.contains_key(&newcomer) {
             return;
@@ -298,15 +308,15 @@ fn in_order(id: ProducerId, sequence: i32, expected: i32) -> Result<Verdict, Pro
 
 fn last_sequence(first: i32, offset_delta: OffsetDelta) -> i32 {
     let last = (i64::from(first) + offset_delta.get()).rem_euclid(SEQUENCES);
-    i32::try_from(last).expect("a remainder of 2^31 fits")
+    i32::try_from(last).expect("a value modulo 2^31 fits in i32")
 }
 
 fn last_sequence_next(last: i32) -> i32 {
     last_sequence(last, OffsetDelta::new(1))
 }
 
-/// Whether a sequence number is another one or comes after it. They begin again after the largest, so what lies half of them
-/// or more ahead is before it.
+/// Returns whether `sequence` equals or follows `other`. Sequence numbers wrap, so a number that is ahead by half the
+/// range or more counts as earlier.
 pub(crate) fn is_at_or_after(sequence: i32, other: i32) -> bool {
     (i64::from(sequence) - i64::from(other)).rem_euclid(SEQUENCES) < SEQUENCES / 2
 }
@@ -337,7 +347,7 @@ mod tests {
         }
     }
 
-    /// Ten batches of ten records: sequences 0..100 at offsets 1000..1100, epoch 3.
+    /// Returns the state after ten batches of ten records: sequences 0..100 at offsets 1000..1100, in epoch 3.
     fn ten() -> Producers {
         let mut producers = Producers::default();
         for number in 0..10 {
@@ -356,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn epoch_and_sequence_rules_are_kafkas() {
+    fn epoch_and_sequence_validation_matches_kafka() {
         let cases = [
             ("the next sequence", batch(5, 3, 100, 4, 0), 0),
             ("a gap", batch(5, 3, 101, 4, 0), 45),
@@ -374,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn each_of_the_last_five_batches_is_answered_with_its_offsets() {
+    fn last_five_batches_are_detected_as_duplicates() {
         for number in 5..10 {
             let again = ten().check(&batch(5, 3, number * 10, 10, 0)).unwrap();
             let Verdict::Duplicate(original) = again else { panic!("{number} is a duplicate") };
@@ -384,21 +394,21 @@ mod tests {
     }
 
     #[test]
-    fn what_was_recorded_is_past_and_what_follows_is_not() {
+    fn has_sequence_covers_only_recorded_sequences() {
         let sent = |epoch, sequence| batch(5, epoch, sequence, 1, 0).producer.unwrap();
         let past = [sent(3, 0), sent(3, 95), sent(3, 99), sent(3, 100), sent(4, 0)].map(|sent| ten().is_past(sent));
         assert_eq!(past, [true, true, true, false, false]);
     }
 
     #[test]
-    fn a_batch_without_producer_is_always_new() {
+    fn batch_without_producer_id_is_always_appended() {
         let mut plain = batch(5, 3, 7, 1, 0);
         plain.producer = None;
         assert_eq!(ten().check(&plain), Ok(Verdict::Append));
     }
 
     #[test]
-    fn sequences_wrap_from_the_largest_to_zero() {
+    fn sequence_numbers_wrap_to_zero() {
         let mut producers = Producers::default();
         producers.record(&batch(5, 0, i32::MAX - 4, 5, 10));
         assert_eq!(code(producers.check(&batch(5, 0, 0, 1, 0))), 0);
@@ -412,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_epoch_forgets_the_old_windows() {
+    fn epoch_bump_clears_retained_batches() {
         let mut producers = ten();
         producers.record(&batch(5, 4, 0, 10, 1100));
         assert_eq!(code(producers.check(&batch(5, 4, 90, 10, 0))), 45);
@@ -421,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_batch_inside_an_open_transaction_is_refused_until_the_marker() {
+    fn non_transactional_batch_is_rejected_during_transaction() {
         let mut producers = Producers::default();
         let mut first = batch(5, 0, 0, 1, 10);
         first.attributes = first.attributes.with_transactional();
@@ -438,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_producer_is_forgotten_when_its_time_has_passed_and_then_starts_anywhere() {
+    fn expired_producer_may_restart_at_any_sequence() {
         let mut producers = ten();
         producers.expire(1090 + 86_399_999, 86_400_000, Offset::new(i64::MAX));
         assert_eq!(producers.len(), 1);
@@ -448,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn producers_below_the_log_start_are_forgotten_at_opening() {
+    fn producers_below_log_start_offset_are_removed() {
         let mut producers = ten();
         producers.forget_below(Offset::new(1099));
         assert_eq!(producers.len(), 1);
@@ -457,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_bound_those_that_wrote_longest_ago_go() {
+    fn least_recently_active_producers_are_evicted_at_limit() {
         let mut producers = Producers::default();
         let bound = i64::try_from(PRODUCER_IDS_MAX).unwrap();
         for id in 0..=bound {

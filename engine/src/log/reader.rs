@@ -1,11 +1,11 @@
-//! Reading: the tail from memory, the rest from disk, always whole batches.
+//! The read path, which returns whole batches from the in-memory tail or from disk.
 //!
-//! Path: a fetch asks for an offset and gets the batches from the one that holds it (or the next one, where compaction left
-//! a gap) up to a bound. Tail bytes are leases of the tail chunk, no copy; cold bytes come by one index lookup and one read per step.
-//! Invariant: nothing at or above `stored` is read (Rule: R1), and nothing across a truncation: such a read starts again.
-//! Bytes that rotted cost the offsets in them and no others: what lies before is given, and what lies behind is found again by the
-//! index, whose next entry says where a batch begins.
-//! A dropped read leaves nothing behind but an open file.
+//! A read starts at the batch that contains the requested offset, or at the next batch if compaction left a gap. Tail
+//! reads lease the chunk without copying. Disk reads take one index lookup and one read per step.
+//!
+//! Nothing at or above the written offset is returned (R1), and a read that overlaps a truncation is restarted.
+//! Corruption affects only nearby offsets: earlier batches are still returned, and reading resumes at the next index
+//! entry. Cancelling a read is safe and at most leaves a file open.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,52 +24,53 @@ use crate::log::segment::{FileKind, Position, Stage, indexed};
 use crate::log::state::State;
 use crate::log::{Log, LogError};
 
-/// Whether the first batch is given even if it is larger than the bound.
+/// Whether to return the first batch even if it exceeds the size limit (KIP-74).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AtLeastOne {
-    /// It is: a consumer with a small bound gets on.
+    /// Return it, so that a consumer with a small limit makes progress.
     Yes,
-    /// It is not: another partition of the fetch has used the bound.
+    /// Enforce the limit, because another partition in the fetch has already returned data.
     No,
 }
 
-/// What a read gave.
+/// The batches returned by a read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogRead {
-    /// Whole batches, in pieces that follow one another. The first may begin below the offset asked for.
+    /// Whole batches, in consecutive buffers. The first batch may start below the requested offset.
     pub bytes: Vec<Bytes>,
-    /// Offset behind the last batch; the offset asked for if there is none.
+    /// The offset after the last batch, or the requested offset if the read is empty.
     pub next: Offset,
 }
 
 impl LogRead {
-    /// Offset of the first batch, which may be below the one asked for; nothing if there is none.
+    /// Returns the base offset of the first batch, which may be below the requested offset, or `None` if the read is
+    /// empty.
     #[must_use]
     pub fn base(&self) -> Option<Offset> {
         self.bytes.first().and_then(|bytes| BatchHeader::parse(bytes).ok()).map(|batch| batch.base_offset)
     }
 
-    /// Bytes of all pieces.
+    /// Returns the total size of all buffers in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.iter().map(Bytes::len).sum()
     }
 
-    /// Whether no batch was found.
+    /// Returns whether the read contains no batches.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 }
 
-/// Where the next piece comes from.
+/// The source of the next buffer of a read.
 enum Source {
     Memory(Bytes),
     Disk { segment: Offset },
     End,
 }
 
-/// Which bytes to take.
+/// The offset range and size limit of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Wanted {
     from: Offset,
@@ -87,22 +88,27 @@ struct Selection {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Stop {
-    /// A bound is reached.
+    /// The offset limit or size limit was reached.
     Bound,
-    /// All bytes were looked at.
+    /// The whole buffer was consumed.
     Exhausted,
-    /// The batch at this place has `need` bytes, as far as they are known.
+    /// The buffer ends inside the batch at position `at`, which needs at least `need` bytes.
     Torn { at: usize, need: usize },
-    /// What lies at this place is no batch, or none that belongs here.
+    /// The data at position `at` is not a batch, or has offsets that do not belong there.
     Damaged { at: usize, what: String },
 }
 
 impl Log {
-    /// Reads batches from the one that holds `from` on, of those that end at or below `below`: at most `bytes_max` bytes, and the
-    /// first batch even if it is larger when `at_least_one` says so. At the end of the log: no bytes, no error.
+    /// Reads whole batches, from the one that contains `from` to the last that ends at or below `below`, up to
+    /// `bytes_max`.
+    ///
+    /// `at_least_one` decides whether an oversized first batch is returned. A read at the end of the log is empty.
     ///
     /// # Errors
-    /// `OutOfRange` below the start and above the end in memory; `InTier` below the first segment; `Damaged`, `Unreadable`; `Closed`, `Offline`.
+    /// - [`LogError::OutOfRange`] if `from` is below the log start offset or above the log end offset.
+    /// - [`LogError::InTieredStorage`] if `from` is below the first local segment.
+    /// - [`LogError::Corrupt`] or [`LogError::Unreadable`] if the first batch cannot be read.
+    /// - [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn read(
         &self,
         from: Offset,
@@ -119,16 +125,16 @@ impl Log {
         }
     }
 
-    /// Whether a read from this offset would begin on the disk.
+    /// Returns whether a read from this offset would go to disk.
     #[must_use]
     pub fn is_cold(&self, from: Offset) -> bool {
         from < self.stored() && !self.0.state.borrow().tail.holds(from)
     }
 
-    /// `None` if the log was truncated meanwhile.
+    /// Attempts a read. Returns `None` if the log was truncated concurrently.
     async fn read_once(&self, mut wanted: Wanted, cuts: u64) -> Result<Option<LogRead>, LogError> {
         let mut read = LogRead { bytes: Vec::new(), next: wanted.from };
-        // A segment may end in a gap: then the cursor goes on in the next one while `wanted.from` stays.
+        // If a segment ends in an offset gap, the read continues in the next segment with the same start offset.
         let mut segment = None;
         loop {
             self.check_open()?;
@@ -138,7 +144,7 @@ impl Log {
                 Source::End => return Ok(Some(read)),
                 Source::Memory(bytes) => {
                     let selection = select(&bytes, wanted, &(Offset::ZERO..Offset::new(i64::MAX)));
-                    assert!(!matches!(selection.stop, Stop::Damaged { .. }), "appended bytes are whole batches");
+                    assert!(!matches!(selection.stop, Stop::Damaged { .. }), "tail must contain only whole batches");
                     (bytes, selection)
                 }
                 Source::Disk { segment: base } => {
@@ -147,7 +153,8 @@ impl Log {
                         return Ok(None);
                     }
                     let found = match found {
-                        // What was read so far is whole. The next read begins at the damage, and is told of it.
+                        // Return the valid batches read so far. The next read starts at the bad data and gets the
+                        // error.
                         Err(LogError::Damaged { .. } | LogError::Unreadable { .. }) if !read.is_empty() => {
                             return Ok(Some(read));
                         }
@@ -168,7 +175,7 @@ impl Log {
                 wanted.from = selection.next;
                 wanted.bytes_max = wanted.bytes_max.saturating_sub(took);
                 wanted.at_least_one = AtLeastOne::No;
-                // What follows lies where the offset says, be it the same segment.
+                // Look up the segment by offset again, since the next batch may be in the same one.
                 segment = None;
             }
             if selection.stop == Stop::Bound || (took == 0 && segment.is_none()) || wanted.bytes_max == 0 {
@@ -177,7 +184,7 @@ impl Log {
         }
     }
 
-    /// Batches of one segment on disk. `None`: none of them ends behind `wanted.from`.
+    /// Reads batches from one segment file. Returns `None` if no batch in it ends after the requested offset.
     async fn read_segment(&self, base: Offset, wanted: Wanted) -> Result<Option<(Bytes, Selection)>, LogError> {
         let file = self.readable(base).await?;
         let (start, limit, offsets) = {
@@ -190,10 +197,10 @@ impl Log {
         if start >= limit {
             return Ok(None);
         }
-        let ahead = usize::try_from(INDEX_INTERVAL_BYTES).expect("32 bits fit") * 2;
+        let ahead = usize::try_from(INDEX_INTERVAL_BYTES).expect("u32 fits in usize") * 2;
         let mut at = start;
         let mut len = wanted.bytes_max.min(SCAN_BYTES).saturating_add(ahead);
-        // Damage that was stepped over: what follows counts only if it begins at or below the offset asked for.
+        // Corruption that was skipped. The batch after it is usable only if it starts at or below the requested offset.
         let mut stepped_over: Option<(Position, String)> = None;
         loop {
             let asked = len.min(limit.since(at));
@@ -210,12 +217,12 @@ impl Log {
             let (damage, what) = match selection.stop {
                 Stop::Bound => return Ok(Some((bytes, selection))),
                 Stop::Damaged { at: rotten, what } => (at.advance(rotten), what),
-                _ if bytes.len() < asked => (at.advance(bytes.len()), "the file is shorter than the log".to_owned()),
-                // A rotten length leads out of the segment, perhaps beyond all positions.
+                _ if bytes.len() < asked => (at.advance(bytes.len()), "unexpected end of file".to_owned()),
+                // A corrupt length field points past the segment, possibly beyond the range of `Position`.
                 Stop::Torn { at: torn, .. } if torn > limit.since(at) => {
-                    (at, "a batch reaches behind the end of the segment".to_owned())
+                    (at, "batch extends past the end of the segment".to_owned())
                 }
-                // The wanted batch reaches beyond what was read, or lies further on: read from it, and whole.
+                // The batch is not fully in the buffer, so read again from its start.
                 Stop::Torn { at: torn, need } => {
                     let next = at.advance(torn);
                     if next == limit {
@@ -226,7 +233,7 @@ impl Log {
                         at = next;
                         continue;
                     }
-                    (next, "a batch reaches behind the end of the segment".to_owned())
+                    (next, "batch extends past the end of the segment".to_owned())
                 }
                 Stop::Exhausted => {
                     at = at.advance(bytes.len());
@@ -244,7 +251,7 @@ impl Log {
         }
     }
 
-    /// Where the index says that a batch begins, behind a position.
+    /// Returns the first indexed batch position after `position`.
     fn entry_behind(&self, base: Offset, position: Position) -> Option<Position> {
         let state = self.0.state.borrow();
         let index = state.segment(base)?.index.as_ref()?;
@@ -260,12 +267,12 @@ impl Log {
     ) -> Result<Bytes, LogError> {
         let bytes = file.read(at.in_file(), len).await.map_err(|error| self.unreadable(base, &error))?;
         if bytes.len() < len {
-            return Err(self.damaged(base, at.advance(bytes.len()), "the file is shorter than the log"));
+            return Err(self.damaged(base, at.advance(bytes.len()), "unexpected end of file"));
         }
         Ok(bytes)
     }
 
-    /// The file of a segment, open, with its index in memory.
+    /// Returns a segment's open file and ensures that its index is loaded.
     pub(super) async fn readable(&self, base: Offset) -> Result<File, LogError> {
         let file = match self.file_of(base)? {
             Some(file) => file,
@@ -298,7 +305,7 @@ impl Log {
         Ok(opened)
     }
 
-    /// Reads the index files of a settled segment; builds them again if they are missing or damaged.
+    /// Loads the indexes of a finalized segment, rebuilding them if they are missing or corrupt.
     async fn load_index(&self, base: Offset, file: &File) -> Result<(), LogError> {
         let end = self.0.state.borrow().segment(base).map_or(Position::ZERO, |segment| segment.end);
         let read = read_index(&self.0.folder, base, end).await.map_err(|error| self.unreadable(base, &error))?;
@@ -306,7 +313,7 @@ impl Log {
             Some(index) => index,
             None => {
                 let (rebuilt, damage) = self.rebuild_index(base, file, end).await?;
-                // An index that ends at damage serves what lies before it, and is not kept for the next start.
+                // An index that stops at corruption serves the batches before it, but is not persisted.
                 if damage.is_none() {
                     write_index(&self.0.folder, base, &rebuilt)
                         .await
@@ -325,7 +332,8 @@ impl Log {
         Ok(())
     }
 
-    /// The index of a segment's batches, up to the first damage if there is any.
+    /// Rebuilds a segment's index by scanning its batches. The scan stops at the first corruption, which is also
+    /// returned.
     async fn rebuild_index(
         &self,
         base: Offset,
@@ -359,7 +367,7 @@ impl Log {
                 taken += batch.len;
             }
             if taken == 0 && bytes.len() == end.since(at) {
-                let damage = self.damaged(base, at, "a batch reaches behind the end of the segment");
+                let damage = self.damaged(base, at, "batch extends past the end of the segment");
                 return Ok((index, Some(damage)));
             }
             at = at.advance(taken);
@@ -367,7 +375,7 @@ impl Log {
         Ok((index, None))
     }
 
-    /// Remembers that a settled segment was read; closes the one not read for longest at the bound.
+    /// Marks a finalized segment as recently used, and closes the least recently used one if too many are open.
     pub(super) fn touch(&self, base: Offset) {
         let mut state = self.0.state.borrow_mut();
         if state.segment(base).is_none_or(|segment| segment.stage != Stage::Settled) {
@@ -395,13 +403,13 @@ impl Log {
     pub(super) fn damaged(&self, base: Offset, at: Position, what: &str) -> LogError {
         let file = self.segment_path(base);
         if self.0.damage_told.borrow_mut().is_due((base, at.get()), now().as_duration()) {
-            tracing::error!(file = %file.display(), position = at.get(), what, "damaged bytes in a log");
+            tracing::error!(file = %file.display(), position = at.get(), what, "detected corruption in log segment");
         }
         LogError::Damaged { file, position: at.in_file(), what: what.to_owned() }
     }
 }
 
-/// The index files of a segment; `None`, with a warning naming the file, if they are missing or damaged.
+/// Reads a segment's index files. Returns `None` and logs a warning if they are missing or corrupt.
 pub(super) async fn read_index(
     folder: &std::path::Path,
     base: Offset,
@@ -413,7 +421,7 @@ pub(super) async fn read_index(
         match fs::read_file(&kind.path(folder, base)).await {
             Ok(bytes) => files.push(bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                tracing::warn!(file = %kind.path(folder, base).display(), "an index file is missing and is rebuilt");
+                tracing::warn!(file = %kind.path(folder, base).display(), "index file is missing; rebuilding it");
                 return Ok(None);
             }
             Err(error) => return Err(error),
@@ -421,22 +429,23 @@ pub(super) async fn read_index(
     }
     match SegmentIndex::decode(base, end.get(), &files[0], &files[1]) {
         Ok(index) => Ok(Some(index)),
-        // Right for a segment of one large batch, wrong after a power loss: reading it again tells.
+        // An empty index is valid for a segment with one large batch but can also follow a power loss, so rebuild it
+        // silently.
         Err(IndexDamage::Empty) => Ok(None),
         Err(damage) => {
-            tracing::warn!(file = %path.display(), %damage, "an index file is damaged and is rebuilt");
+            tracing::warn!(file = %path.display(), %damage, "index file is corrupt; rebuilding it");
             Ok(None)
         }
     }
 }
 
-/// Replaces the index files of a segment.
+/// Atomically replaces each of a segment's index files.
 pub(super) async fn write_index(folder: &std::path::Path, base: Offset, index: &SegmentIndex) -> io::Result<()> {
     fs::replace_file(&FileKind::OffsetIndex.path(folder, base), index.encode_offsets()).await?;
     fs::replace_file(&FileKind::TimeIndex.path(folder, base), index.encode_times()).await
 }
 
-/// Decides where the next piece comes from.
+/// Chooses whether the next buffer is read from the tail or from a segment file.
 fn plan(state: &State, wanted: Wanted, segment: Option<Offset>) -> Result<Source, LogError> {
     let Wanted { from, below, .. } = wanted;
     if from < state.start || from > state.appended {
@@ -457,7 +466,8 @@ fn plan(state: &State, wanted: Wanted, segment: Option<Offset>) -> Result<Source
     Ok(Source::Disk { segment: base })
 }
 
-/// Decides which of the batches in `bytes`, which begin at a batch, are taken. Their offsets rise within `offsets`.
+/// Selects the batches in `bytes` that satisfy the read. `bytes` must start at a batch boundary, and batch offsets must
+/// increase within `offsets`.
 fn select(bytes: &[u8], wanted: Wanted, offsets: &Range<Offset>) -> Selection {
     let mut at = 0;
     let mut taken = 0..0;
@@ -499,23 +509,23 @@ fn select(bytes: &[u8], wanted: Wanted, offsets: &Range<Offset>) -> Selection {
     Selection { range: taken, next, stop }
 }
 
-/// The batch at the start of `bytes`, whose offsets must lie in these. Its checksum does not cover its base offset: a batch that
-/// went astray would hide all that follow.
+/// Parses the first batch header in `bytes` and checks that the batch is within `offsets`. The checksum does not cover
+/// the base offset, and a corrupt base offset would hide all later batches.
 fn placed(bytes: &[u8], offsets: &Range<Offset>) -> Result<BatchHeader, String> {
     let batch = BatchHeader::parse(bytes).map_err(|error| error.to_string())?;
     if batch.base_offset < offsets.start || batch.next_offset() > offsets.end {
-        return Err(format!("a batch at offset {} does not belong here", batch.base_offset));
+        return Err(format!("batch has unexpected base offset {}", batch.base_offset));
     }
     Ok(batch)
 }
 
-/// Lines about damage: one in ten minutes for each place, however often it is read.
+/// Limits corruption messages to one per location every ten minutes.
 #[derive(Default)]
 pub(super) struct DamageTold(BTreeMap<(Offset, u32), Duration>);
 
 impl DamageTold {
     const EVERY: Duration = Duration::from_mins(10);
-    /// At the bound further places wait until one may be told again.
+    /// The maximum number of tracked locations. Further locations are not logged until an entry expires.
     const PLACES_MAX: usize = 16;
 
     fn is_due(&mut self, place: (Offset, u32), now: Duration) -> bool {
@@ -533,13 +543,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_place_is_told_once_in_ten_minutes_and_a_flood_of_places_not_at_all() {
+    fn corruption_messages_are_rate_limited_per_location() {
         let mut told = DamageTold::default();
         let at = |minutes| Duration::from_mins(minutes);
         let place = |position| (Offset::ZERO, position);
         let lines: Vec<u64> = (0..25).filter(|minute| told.is_due(place(7), at(*minute))).collect();
         assert_eq!(lines, [0, 10, 20]);
-        assert!(told.is_due(place(8), at(25)), "another place");
+        assert!(told.is_due(place(8), at(25)), "a different location is logged");
         assert_eq!((100..200).filter(|position| told.is_due(place(*position), at(26))).count(), 14);
     }
 }

@@ -1,13 +1,16 @@
-//! Opening a log: what is in the folder becomes a state that continues exactly there.
+//! Log recovery, which rebuilds a log's in-memory state from its partition directory.
 //!
-//! Path: list the folder, decide how far back the end must be checked, read and verify from there (`scan`), cut off what is
-//! not whole, bring producers up to the end, and begin with the last partial block in memory.
-//! After a clean stop only the end is read again. After a crash everything behind the recovery point is verified byte by byte:
-//! a torn batch, zeros, or anything that is no batch ends the log there, and later segments go. Where the last run cannot have
-//! lost anything (it was closed, or killed under this boot) and the controller counts on it, more than the write that was in
-//! flight must not be missing: if it is, nothing is changed and the caller is told (`LogError::Lost`). State files are believed only if
-//! they are whole; otherwise they are rebuilt from the log, with a warning naming the file (`log-1` of the field cases).
-//! Invariant: the state that comes out holds a prefix of what was written, in whole batches, with rising offsets and epochs.
+//! Recovery lists the directory, chooses where to start validating, scans from there (`scan`), truncates any invalid
+//! suffix, rebuilds the producer state, and loads the last partial block.
+//!
+//! After a clean shutdown only the end of the log is scanned. After a crash everything after the recovery point is
+//! validated. The log ends at the first torn or invalid batch, and later segments are deleted. Corrupt state files are
+//! logged and rebuilt from the log.
+//!
+//! A clean shutdown, or a process crash without a reboot, can lose at most the write in flight. If more is missing and
+//! the controller assumes that the replica is intact, recovery changes nothing and returns `LogError::DataLoss`.
+//!
+//! The recovered log is a prefix of what was written, in whole batches with increasing offsets and epochs.
 
 use std::collections::VecDeque;
 use std::io;
@@ -35,37 +38,37 @@ use crate::log::{LastRun, LogError, Older, Opening, snapshot};
 const BLOCK_BYTES: u64 = 4096;
 const _: () = assert!(sakia_io::BLOCK == 4096);
 
-/// What the folder holds, rising.
+/// The segments and snapshots in a partition directory, sorted by offset.
 struct Found {
-    /// Base and length in bytes.
+    /// The base offset and file size of each segment.
     segments: Vec<(Offset, u64)>,
     snapshots: Vec<Offset>,
-    /// Records below the first segment are to come back.
+    /// Whether the backfill marker is present.
     expects_older: bool,
 }
 
-/// How far back the end of the log is verified. Doubt about a state file leads to the next one.
+/// How much of the log is validated. If a state file contradicts the log, recovery retries at the next depth.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Depth {
-    /// From an entry of an index that is believed.
+    /// Start at an entry of a trusted index.
     Resume,
-    /// From the start of the segment that holds the recovery point.
+    /// Start at the beginning of the segment that contains the recovery point.
     Segment,
-    /// From the first segment.
+    /// Start at the first segment.
     All,
 }
 
-/// Where a scan begins.
+/// The starting point of a recovery scan.
 struct Begin {
-    /// Number of the segment.
+    /// The position of the segment in the directory listing.
     at: usize,
-    /// What is known of its index; the scan begins at its last entry.
+    /// The trusted part of the segment's index. The scan starts at its last entry.
     index: SegmentIndex,
 }
 
-/// A scan that is believed.
+/// The result of a scan that is consistent with the state files.
 struct Verified {
-    /// The segments that were scanned, from `first` on, each with its length, index and first timestamp.
+    /// The position in the directory listing of the first segment in `scanned`.
     first: usize,
     scanned: Vec<Scanned>,
     end: Offset,
@@ -82,7 +85,7 @@ struct Recovery<'a> {
     found: Found,
 }
 
-/// Opens what the folder holds.
+/// Recovers the log in a partition directory, creating the directory if necessary.
 pub(super) async fn recover(
     folder: &Path,
     topic: &str,
@@ -106,7 +109,8 @@ pub(super) async fn recover(
     Ok(State { lacks_since_ms, ..recovery.run().await? })
 }
 
-/// Its name must outlive a power loss, else what is synced inside would be gone with it.
+/// Creates a directory and syncs its parent. Otherwise a power loss could remove the directory along with the files
+/// synced inside it.
 pub(super) async fn create_folder(folder: &Path) -> io::Result<()> {
     fs::create_dir_all(folder).await?;
     sync_name(folder).await
@@ -119,7 +123,7 @@ async fn sync_name(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// The folder belongs to the topic; a new or damaged `partition.metadata` is written.
+/// Checks the topic id in `partition.metadata`, and writes the file if it is missing or corrupt.
 async fn check_topic(folder: &Path, key: PartitionKey) -> Result<(), LogError> {
     let failed = |error: io::Error| LogError::at_opening(folder, &error);
     let path = folder.join(PARTITION_FILE);
@@ -132,7 +136,7 @@ async fn check_topic(folder: &Path, key: PartitionKey) -> Result<(), LogError> {
     }
 }
 
-/// Lists segments and snapshots; removes what a crash left half done.
+/// Lists segments and snapshots, and removes temporary files and orphaned indexes left by a crash.
 async fn look_around(folder: &Path) -> io::Result<Found> {
     let mut found = Found { segments: Vec::new(), snapshots: Vec::new(), expects_older: false };
     let mut indexes = Vec::new();
@@ -173,8 +177,8 @@ impl Recovery<'_> {
         self.take_up(verified).await.map_err(|error| LogError::at_opening(folder, &error))
     }
 
-    /// Rule: R3. What is missing of what the last run certainly left; `None` if nothing is, or nothing is certain. A kill
-    /// stops at most the one write in flight, which covers a chunk of the tail.
+    /// Describes data loss that the last shutdown cannot explain, or returns `None` if there is no evidence of any
+    /// (R3). A process crash interrupts at most one write, which covers one tail chunk.
     async fn loss(&self, verified: Option<&Verified>) -> io::Result<Option<String>> {
         if self.how.last_run == LastRun::Crashed || !self.how.is_counted_on {
             return Ok(None);
@@ -183,64 +187,68 @@ impl Recovery<'_> {
         let end = verified.map_or(self.how.log_start.unwrap_or(Offset::ZERO), |verified| verified.end);
         let known = self.how.high_watermark.max(self.how.recovery_point.filter(|_| closed));
         if let Some(known) = known.filter(|known| *known > end) {
-            return Ok(Some(format!("it ends at offset {end}, and ended at {known} or above")));
+            return Ok(Some(format!("log ends at offset {end}, but previously reached at least {known}")));
         }
         let Some(verified) = verified else { return Ok(None) };
         let kept = verified.first + verified.scanned.len();
         if let Some((base, _)) = self.found.segments[kept..].iter().find(|(_, len)| *len > 0) {
-            return Ok(Some(format!("it ends at offset {end}, and a segment of offset {base} follows")));
+            return Ok(Some(format!("log ends at offset {end}, but a later segment exists at offset {base}")));
         }
-        let last = verified.scanned.last().expect("there is a segment");
+        let last = verified.scanned.last().expect("at least one segment was scanned");
         if last.file_len <= last.end.in_file() {
             return Ok(None);
         }
         let head = last.file.read(last.end.in_file(), HEADER_LEN).await?;
-        // A batch larger than a chunk has one of its own, which is written alone.
+        // An oversized batch has its own chunk and is written separately.
         let torn_batch = BatchHeader::parse(&head).map_or(0, |header| header.len.min(BATCH_BYTES_MAX));
         let in_flight_max = if closed { 0 } else { TAIL_CHUNK_BYTES_MAX.max(torn_batch) };
-        // Not a position: the largest segment may end before it.
+        // Use a `u64`, because the sum can exceed `Position::MAX`.
         let from = last.end.in_file() + u64::try_from(in_flight_max).expect("a batch is below 2 GiB");
         Ok(self.first_byte(last, from).await?.map(|position| {
             format!(
-                "it ends at offset {end}, and byte {position} of segment {} is beyond any write in flight",
+                "log ends at offset {end}, but data at byte {position} of segment {} is beyond any write in \
+                     flight",
                 last.base
             )
         }))
     }
 
-    /// Where the first byte that is not zero lies at or behind `from`.
+    /// Returns the position of the first non-zero byte at or after `from`.
     async fn first_byte(&self, segment: &Scanned, from: u64) -> io::Result<Option<u64>> {
         let mut at = from;
         while at < segment.file_len {
             let len = usize::try_from(segment.file_len - at).map_or(SCAN_BYTES, |rest| rest.min(SCAN_BYTES));
             let bytes = segment.file.read(at, len).await?;
             if let Some(found) = bytes.iter().position(|byte| *byte != 0) {
-                return Ok(Some(at + u64::try_from(found).expect("within a read")));
+                return Ok(Some(at + u64::try_from(found).expect("usize fits in u64")));
             }
-            at += u64::try_from(len).expect("within a read");
+            at += u64::try_from(len).expect("usize fits in u64");
         }
         Ok(None)
     }
 
-    /// The state of what was verified, and files that agree with it.
+    /// Builds the log state from the scan result and reconciles it with the checkpointed log start offset.
     async fn take_up(mut self, verified: Option<Verified>) -> io::Result<State> {
         let log_start = self.how.log_start;
         let Some(verified) = verified else { return self.begin_at(log_start.unwrap_or(Offset::ZERO)).await };
         if let Some(start) = log_start.filter(|start| verified.end < *start) {
-            // The log once reached its start if the recovery point says so too. Else a number alone would cost records that are here.
+            // Trust the checkpointed log start offset only if the recovery point confirms it. Otherwise one corrupt
+            // number would discard valid records.
             if self.how.recovery_point.is_none_or(|point| point < start) {
-                tracing::warn!(folder = %self.folder.display(), end = %verified.end, %start, file = LOG_START_FILE, "the log's start is told to lie behind its end, which is not believed: it starts with its first segment");
+                tracing::warn!(dir = %self.folder.display(), end = %verified.end, %start, file = LOG_START_FILE, "checkpointed log start offset is beyond the log end offset; using the first segment's base \
+                     offset instead");
                 self.how.log_start = None;
                 return self.adopt(verified).await;
             }
-            tracing::warn!(folder = %self.folder.display(), end = %verified.end, %start, "the log ends below its start and begins again, empty");
+            tracing::warn!(dir = %self.folder.display(), end = %verified.end, %start, "log end offset is below the log start offset; resetting to an empty log");
             self.remove_all_but(start).await?;
             return self.begin_at(start).await;
         }
         self.adopt(verified).await
     }
 
-    /// An empty log at `start`. Its file stands when it does not begin at 0: the number must survive.
+    /// Creates an empty log at `start`. Unless `start` is 0, the segment file is created now, so that the offset is
+    /// durable.
     async fn begin_at(&self, start: Offset) -> io::Result<State> {
         let mut segment = Segment::begin(start, wall_clock_ms());
         if start > Offset::ZERO {
@@ -254,7 +262,7 @@ impl Recovery<'_> {
     }
 
     async fn remove_all_but(&self, start: Offset) -> io::Result<()> {
-        // The new file stands before the old ones go, else a crash between would forget where the log starts.
+        // Create the new segment before deleting the old ones, or a crash in between would lose the log start offset.
         self.open(start, Create::Yes).await?;
         fs::sync_dir(self.folder).await?;
         for (base, _) in self.found.segments.iter().rev().filter(|(base, _)| *base != start) {
@@ -275,24 +283,24 @@ impl Recovery<'_> {
                 Some(verified) => return Ok(verified),
                 None => {
                     depth = if depth == Depth::Resume { Depth::Segment } else { Depth::All };
-                    tracing::warn!(folder = %self.folder.display(), ?depth, "state files do not fit the log, more of it is read");
+                    tracing::warn!(dir = %self.folder.display(), ?depth, "state files are inconsistent with the log; scanning more of it");
                 }
             }
         }
     }
 
-    /// `None`: what was taken from state files does not fit the log.
+    /// Scans the log at the given depth. Returns `None` if the state files contradict the log.
     async fn attempt(&self, depth: Depth, epochs: EpochCache) -> io::Result<Option<Verified>> {
         let Begin { at: first, index } = self.begin(depth).await?;
         let resumed = index.last_entry().is_some();
-        // Producers of records that are to come back are known where the log went on without these.
+        // A log under backfill cannot be replayed from its start, so its producer state must come from a snapshot.
         let is_whole = first == 0 && !resumed && !self.found.expects_older;
         let known = if is_whole { self.known_at_start().await? } else { self.snapshot_for(depth, first).await? };
         let mut scanner = Scanner::new(self.folder, epochs, known);
         let mut scanned: Vec<Scanned> = Vec::new();
         let mut index = Some(index);
         for (base, len) in &self.found.segments[first..] {
-            // A gap between segments is lost data: what lies behind it is no prefix any more.
+            // A gap between segments means lost data, so the segments after it are not part of a valid prefix.
             if scanned.last().is_some_and(|last| scanner.end().unwrap_or(last.base) != *base) {
                 break;
             }
@@ -309,7 +317,7 @@ impl Recovery<'_> {
             }
             scanned.push(segment);
         }
-        let last = scanned.last().expect("there is a segment");
+        let last = scanned.last().expect("at least one segment was scanned");
         let end = scanner.end().unwrap_or(last.base).max(last.base);
         let producers = match scanner.producers(end) {
             Some(producers) => producers.clone(),
@@ -318,7 +326,7 @@ impl Recovery<'_> {
         Ok(Some(Verified { first, scanned, end, epochs: scanner.into_epochs(end), producers }))
     }
 
-    /// Decides where the scan begins.
+    /// Chooses the segment and index entry at which the scan starts.
     async fn begin(&self, depth: Depth) -> io::Result<Begin> {
         let segments = &self.found.segments;
         let last = segments.len() - 1;
@@ -326,8 +334,8 @@ impl Recovery<'_> {
         let at = match (depth, self.how.last_run, point) {
             (Depth::All, ..) | (_, LastRun::Killed | LastRun::Crashed, None) => 0,
             (_, LastRun::Closed, _) => last,
-            // A point at the base of a segment may have been reached while the one before was active: then that one's file was
-            // synced, but not the cut to its real length.
+            // A recovery point at a segment's base offset may have been set while the previous segment was active. That
+            // segment's data is then synced, but its padding may not have been trimmed durably.
             (_, LastRun::Killed | LastRun::Crashed, Some(point)) => {
                 segments.partition_point(|(base, _)| *base < point).saturating_sub(1)
             }
@@ -335,7 +343,7 @@ impl Recovery<'_> {
         let (base, len) = segments[at];
         let fresh = Begin { at, index: SegmentIndex::new(base) };
         let closed = self.how.last_run == LastRun::Closed;
-        // A recovery point inside a segment is believed only with the snapshot that was written with it.
+        // Trust a recovery point inside a segment only if the snapshot that was written with it exists.
         let inside = point.filter(|point| *point > base && self.found.snapshots.binary_search(point).is_ok());
         let Some(end) = Position::from_len(len).filter(|_| depth == Depth::Resume && (closed || inside.is_some()))
         else {
@@ -350,7 +358,8 @@ impl Recovery<'_> {
         Ok(Begin { at, index })
     }
 
-    /// The newest snapshot that is believed: at most the recovery point after a crash.
+    /// Loads the newest valid producer snapshot. After an unclean shutdown, snapshots above the recovery point are
+    /// ignored.
     async fn snapshot_for(&self, depth: Depth, first: usize) -> io::Result<Known> {
         let base = self.found.segments[first].0;
         let newest = match (depth, self.how.last_run) {
@@ -369,7 +378,8 @@ impl Recovery<'_> {
         Ok(Known::Nothing)
     }
 
-    /// A log that began behind what the slow store holds knows of producers from there.
+    /// Returns the producer state at the first segment. If earlier records are in tiered storage, it comes from the
+    /// snapshot at that offset.
     async fn known_at_start(&self) -> io::Result<Known> {
         let base = self.found.segments[0].0;
         let is_there = self.older == Older::InTier && self.found.snapshots.binary_search(&base).is_ok();
@@ -381,7 +391,8 @@ impl Recovery<'_> {
         read_or_warn(&FileKind::Snapshot.path(self.folder, offset), |bytes| snapshot::decode(bytes, offset)).await
     }
 
-    /// Producers from a snapshot at or below `scanned.start`, or from the start of the log, up to the end of the log.
+    /// Rebuilds the producer state up to `range.end`, starting from a snapshot at or below `range.start` or else from
+    /// the first segment.
     async fn replay(&self, scanned: &[Scanned], range: Range<Offset>) -> io::Result<Producers> {
         let mut from = self.found.segments[0].0;
         let mut producers = Producers::default();
@@ -404,22 +415,22 @@ impl Recovery<'_> {
         Ok(producers)
     }
 
-    /// Makes files and state agree with what was verified.
+    /// Repairs the files to match the scan result and builds the log state.
     async fn adopt(self, mut verified: Verified) -> io::Result<State> {
         let first = verified.first;
-        let active = verified.scanned.pop().expect("there is a segment");
+        let active = verified.scanned.pop().expect("at least one segment was scanned");
         let kept = first + verified.scanned.len() + 1;
         for (base, _) in self.found.segments[kept..].iter().rev() {
-            tracing::warn!(folder = %self.folder.display(), %base, "a segment behind the end of the log is removed");
+            tracing::warn!(dir = %self.folder.display(), %base, "deleting segment beyond the recovered log end offset");
             remove_segment(self.folder, *base).await?;
         }
         for offset in self.found.snapshots.iter().filter(|offset| **offset > verified.end) {
-            tracing::warn!(folder = %self.folder.display(), %offset, "a producer snapshot behind the end of the log is removed");
+            tracing::warn!(dir = %self.folder.display(), %offset, "deleting producer snapshot beyond the recovered log end offset");
             remove_if_there(&FileKind::Snapshot.path(self.folder, *offset)).await?;
         }
         if kept < self.found.segments.len() || self.found.snapshots.last().is_some_and(|offset| *offset > verified.end)
         {
-            // They must not come back behind what is appended from now on.
+            // Make the deletions durable, so that these files cannot reappear after new records are appended.
             fs::sync_dir(self.folder).await?;
         }
         if self.how.has_failed {
@@ -440,7 +451,7 @@ impl Recovery<'_> {
             let end = Position::from_len(*len).ok_or_else(|| too_long(*base, *len))?;
             segments.push_back(Segment::found(*base, end, now_ms));
         }
-        // Their files were cut just now. They may have been longer than any segment: whole blocks are written.
+        // Use the scanned lengths. The listed file sizes include block padding and can exceed the maximum segment size.
         segments.extend(verified.scanned.iter().map(|settled| Segment::found(settled.base, settled.end, now_ms)));
         let synced = match (self.how.last_run, verified.scanned.is_empty()) {
             (LastRun::Closed, _) => verified.end,
@@ -453,7 +464,8 @@ impl Recovery<'_> {
         self.finish(verified, active, segments, synced, now_ms).await
     }
 
-    /// What a recovery from the active segment's start needs, before that becomes the recovery point.
+    /// Writes the snapshots and epoch checkpoint that are needed before the recovery point can advance to the active
+    /// segment.
     async fn write_state_files(&self, verified: &Verified, active: Offset) -> io::Result<()> {
         let ends = verified.scanned.iter().skip(1).map(|segment| segment.base).chain([active]);
         for (settled, end) in verified.scanned.iter().zip(ends) {
@@ -480,9 +492,10 @@ impl Recovery<'_> {
     ) -> io::Result<State> {
         let block = active.end.block();
         let partial = active.file.read(block.in_file(), active.end.since(block)).await?.to_vec();
-        assert_eq!(partial.len(), active.end.in_block(), "the verified end was just read");
+        assert_eq!(partial.len(), active.end.in_block(), "the last block was readable during the scan");
         let first_timestamp_ms = first_timestamp(&active).await?;
-        // It is no younger than before: else a broker that restarts often would never close the last segment of a log that rests.
+        // Preserve the segment's age across restarts. Otherwise a broker that restarts often would never roll an idle
+        // log.
         let begun_ms = first_timestamp_ms.map_or(now_ms, |first_ms| first_ms.min(now_ms));
         segments.push_back(Segment {
             end: active.end,
@@ -496,7 +509,8 @@ impl Recovery<'_> {
         let first = segments.front().map_or(active.base, |segment| segment.base);
         let start = match self.older {
             Older::Gone => self.how.log_start.map_or(first, |start| start.max(first)),
-            // Where the file that says so is lost, the oldest leadership that is remembered began there or below.
+            // Without a checkpoint, the start of the oldest cached leader epoch is the best estimate of the log start
+            // offset.
             Older::InTier => {
                 let oldest = verified.epochs.entries().first().map_or(first, |oldest| oldest.start.min(first));
                 self.how.log_start.unwrap_or(oldest)
@@ -511,9 +525,10 @@ impl Recovery<'_> {
         Ok(state)
     }
 
-    /// Cuts zeros or damage behind the last whole batch away, for good. After a power loss the last block may hold lost bytes
-    /// behind the end of the file, which would come back with the next power loss if the file has grown by then: lengthening
-    /// and cutting it makes them zero.
+    /// Durably removes padding and corrupt data after the last valid batch.
+    ///
+    /// After a power loss, the last block may hold stale bytes beyond the end of the file. They could reappear after
+    /// another power loss once the file has grown. Extending and then truncating the file zeroes them.
     async fn cut_to_length(&self, segment: &Scanned) -> io::Result<()> {
         let end = segment.end.in_file();
         if self.how.last_run == LastRun::Closed && !self.how.has_failed && segment.file_len == end {
@@ -527,22 +542,23 @@ impl Recovery<'_> {
         segment.file.sync().await
     }
 
-    /// Writes again, block by block, what lies behind the recovery point: a failed sync may have dropped it from the disk while
-    /// reads still show it, and the next sync would not say so. Names are synced again as well; files when they are cut to
-    /// their length.
+    /// Rewrites all blocks after the recovery point.
+    ///
+    /// After a failed sync, data can remain readable from the page cache without being on disk, and a later sync does
+    /// not report this. The directory entries are synced here, and the files when they are trimmed.
     async fn write_again(&self, segments: impl Iterator<Item = &Scanned>) -> io::Result<()> {
         let arena = Arena::new(SCAN_BYTES);
         let point = self.how.recovery_point.unwrap_or(Offset::ZERO);
         for segment in segments {
             let mut position = Position::new(segment.index.position_before(point)).block();
-            tracing::warn!(folder = %self.folder.display(), base = %segment.base, from = position.get(), to = segment.end.get(), "written again after a failure of the disk");
+            tracing::warn!(dir = %self.folder.display(), base = %segment.base, from = position.get(), to = segment.end.get(), "rewriting segment data after a disk failure");
             while position < segment.end {
                 let len = segment.end.since(position).min(SCAN_BYTES);
                 let bytes = segment.file.read(position.in_file(), len).await?;
                 let whole = bytes.len().next_multiple_of(BLOCK);
                 let mut chunk = arena.chunk(whole).map_err(io::Error::other)?;
                 let written = chunk.append_parts(&[&bytes, &[0; BLOCK][..whole - bytes.len()]]);
-                written.expect("the chunk has this length");
+                written.expect("chunk was allocated with this length");
                 segment.file.write_range(chunk.blocks(0..whole), position.in_file()).await?;
                 position = position.advance(len);
             }
@@ -573,7 +589,7 @@ async fn first_timestamp(active: &Scanned) -> io::Result<Option<i64>> {
 }
 
 fn too_long(base: Offset, len: u64) -> io::Error {
-    io::Error::other(format!("segment {base} has {len} bytes, more than any segment of ours"))
+    io::Error::other(format!("segment {base} has {len} bytes, which exceeds the maximum segment size"))
 }
 
 fn new_state(start: Offset, end: Offset, synced: Offset, segments: VecDeque<Segment>, partial: Vec<u8>) -> State {
@@ -611,7 +627,7 @@ mod tests {
 
     use super::*;
 
-    /// A log that was killed, with segments that begin at these offsets. The last block of each file ends behind all positions.
+    /// Sets up recovery after a process crash, with segments at these base offsets whose files exceed `Position::MAX`.
     fn killed(bases: &[i64]) -> Recovery<'static> {
         let segments = bases.iter().map(|base| (Offset::new(*base), Position::MAX.in_file() + 1)).collect();
         Recovery {
@@ -624,7 +640,7 @@ mod tests {
         }
     }
 
-    /// As if its segments had been read, and ended here. The log ends at offset 1.
+    /// Fakes a scan result in which the segments end at `ends` and the log ends at offset 1.
     async fn verified(recovery: &Recovery<'_>, ends: &[Position]) -> Verified {
         fs::create_dir_all(recovery.folder).await.unwrap();
         let mut scanned = Vec::new();
@@ -645,7 +661,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_in_flight_may_reach_beyond_the_largest_segment() {
+    fn in_flight_write_may_extend_past_maximum_segment_size() {
         let world = World::new(1);
         let machine = world.machine("broker");
         let lost = world.block_on(&machine, Duration::from_secs(60), async {
@@ -657,13 +673,13 @@ mod tests {
     }
 
     #[test]
-    fn a_full_segment_that_was_not_cut_yet_may_have_a_longer_file_than_any_segment() {
+    fn untrimmed_segment_file_may_exceed_maximum_segment_size() {
         let world = World::new(1);
         let machine = world.machine("broker");
         let opened = world.block_on(&machine, Duration::from_secs(60), async {
             let recovery = killed(&[0, 1]);
             let verified = verified(&recovery, &[Position::new(100), Position::ZERO]).await;
-            let state = recovery.adopt(verified).await.expect("it is cut to its length");
+            let state = recovery.adopt(verified).await.expect("recovery trims the file");
             state.segments.iter().map(|segment| segment.end).collect::<Vec<_>>()
         });
         assert_eq!(opened.unwrap(), [Position::new(100), Position::ZERO]);

@@ -1,61 +1,67 @@
-//! Which of the oldest segments may go: by the log's start, by size, by age.
+//! Retention policy: selects the oldest segments to delete by log start offset, size and age.
 //!
-//! Pure. Kafka's rules: only whole segments go, oldest first, never one that holds a record at or above the high watermark.
-//! A segment's age is that of its largest timestamp, so one record from the far future keeps it: that is said aloud
-//! (`Retention::future`), and size retention still works. Where its records stand in the slow store as well, it goes by when it was rolled.
+//! This module performs no I/O. As in Kafka, only whole segments are deleted, oldest first, and never one with a record
+//! at or above the high watermark.
+//!
+//! A segment's age is based on its largest timestamp, so a far-future timestamp blocks time-based retention. This is
+//! reported in `RetentionDecision::future`, and size-based retention still applies. With tiered storage, such a segment
+//! is aged from its roll time instead.
 
 use std::time::Duration;
 
 use sakia_protocol::ids::Offset;
 
-/// What retention must know of one segment, oldest first in a list; the last one is the active segment.
+/// The properties of a segment that retention considers. Lists of them are ordered oldest first and end with the active
+/// segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentFacts {
-    /// Offset behind its last record.
+    /// The offset after the segment's last record.
     pub next: Offset,
-    /// Bytes of its batches.
+    /// The total size of the segment's batches.
     pub bytes: u64,
-    /// Largest timestamp in it (ms); `None` if it holds no record with a timestamp.
+    /// The largest timestamp (ms), or `None` if no record has one.
     pub max_timestamp_ms: Option<i64>,
-    /// When it was rolled (ms), where only what was copied to the slow store goes.
+    /// The roll time (ms). Set only if segments are copied to tiered storage before deletion.
     pub rolled_ms: Option<i64>,
 }
 
 impl SegmentFacts {
-    /// From when on its age counts (ms).
+    /// Returns the time (ms) from which the segment's age is measured.
     fn aged_from(&self, now_ms: i64) -> Option<i64> {
         let is_future = self.max_timestamp_ms.is_some_and(|newest| newest > now_ms);
         self.rolled_ms.filter(|_| is_future).or(self.max_timestamp_ms)
     }
 }
 
-/// The settings that decide (`retention.bytes`, `retention.ms`); `None` is no limit.
+/// The retention limits, `retention.bytes` and `retention.ms`. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RetentionSettings {
-    /// Bytes of log to keep.
+    /// The minimum log size to retain.
     pub bytes: Option<u64>,
-    /// Age from which a segment may go.
+    /// The age after which a segment may be deleted.
     pub age: Option<Duration>,
 }
 
-/// What may go.
+/// The result of a retention check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Retention {
-    /// So many of the oldest segments. May count the active one, which must then be rolled first.
+    /// The number of oldest segments to delete. If it includes the active segment, that segment must be rolled first.
     pub segments: usize,
-    /// A timestamp of the oldest segment that stays which lies more than a day ahead of the clock: it stays until then.
+    /// The timestamp that blocks time-based retention of the oldest remaining segment, if it is more than a day in the
+    /// future.
     pub future: Option<i64>,
 }
 
 const FUTURE_MS: i64 = 24 * 3600 * 1000;
 
-/// Whether a timestamp lies so far ahead of the clock that somebody is to be told: nothing ages by it until then.
+/// Returns whether a timestamp is far enough in the future (more than a day) to warrant a warning that it blocks
+/// retention.
 #[must_use]
 pub fn is_far_ahead(timestamp_ms: i64, now_ms: i64) -> bool {
     timestamp_ms.saturating_sub(now_ms) > FUTURE_MS
 }
 
-/// Decides how many of the oldest segments go.
+/// Determines how many of the oldest segments can be deleted.
 #[must_use]
 pub fn decide(
     segments: &[SegmentFacts],
@@ -88,7 +94,7 @@ pub fn decide(
 mod tests {
     use super::*;
 
-    /// Four segments of 100 bytes and ten records, one second apart; the last is active.
+    /// Returns four segments of 100 bytes and ten records each, one second apart. The last is active.
     fn segments() -> Vec<SegmentFacts> {
         (1..=4)
             .map(|number| SegmentFacts {
@@ -106,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn size_retention_keeps_at_least_the_bytes_asked_for() {
+    fn size_retention_keeps_at_least_retention_bytes() {
         let cases = [(400, 0), (399, 0), (301, 0), (300, 1), (201, 1), (200, 2), (100, 3), (0, 3)];
         for (bytes, expected) in cases {
             assert_eq!(gone(Some(bytes), None, 0, 40, 0), expected, "{bytes}");
@@ -114,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn time_retention_takes_whole_segments_older_than_the_age_and_at_last_the_active_one() {
+    fn time_retention_deletes_expired_segments_including_the_active_one() {
         let cases = [(1500, 0), (1501, 1), (2501, 2), (3501, 3), (4500, 3), (4501, 4)];
         for (now, expected) in cases {
             assert_eq!(gone(None, Some(500), 0, 40, now), expected, "{now}");
@@ -122,30 +128,30 @@ mod tests {
     }
 
     #[test]
-    fn nothing_at_or_above_the_high_watermark_goes() {
+    fn records_at_or_above_high_watermark_are_retained() {
         assert_eq!(gone(None, Some(500), 0, 19, 1_000_000), 1);
         assert_eq!(gone(Some(0), None, 0, 9, 0), 0);
     }
 
     #[test]
-    fn segments_below_the_log_start_go_but_never_the_active_one() {
+    fn closed_segments_below_log_start_offset_are_deleted() {
         assert_eq!(gone(None, None, 19, 40, 0), 1);
         assert_eq!(gone(None, None, 20, 40, 0), 2);
         assert_eq!(gone(None, None, 40, 40, 0), 3);
     }
 
     #[test]
-    fn a_copy_from_the_future_goes_by_when_it_was_rolled_and_keeps_no_later_one() {
+    fn tiered_segment_with_future_timestamp_expires_by_roll_time() {
         let mut list = segments();
         (list[0].max_timestamp_ms, list[0].rolled_ms) = (Some(i64::MAX), Some(1000));
         let settings = RetentionSettings { bytes: None, age: Some(Duration::from_millis(500)) };
         let decided = |now_ms| decide(&list, settings, Offset::ZERO, Offset::new(40), now_ms);
         assert_eq!([1500, 1501, 2501].map(|now_ms| decided(now_ms).segments), [0, 1, 2]);
-        assert_eq!(decided(1500).future, None, "it does not stay until then");
+        assert_eq!(decided(1500).future, None, "the future timestamp does not block retention");
     }
 
     #[test]
-    fn a_timestamp_from_the_future_stops_time_retention_loudly_but_not_size_retention() {
+    fn future_timestamp_is_reported_and_blocks_only_time_retention() {
         let mut list = segments();
         list[0].max_timestamp_ms = Some(10 * 365 * 24 * 3600 * 1000);
         let decided = |settings| decide(&list, settings, Offset::ZERO, Offset::new(40), 100_000);

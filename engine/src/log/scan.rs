@@ -1,8 +1,8 @@
-//! Reading segments batch by batch while a log is opened: verifies, indexes, learns epochs and producers.
+//! The recovery scan, which validates segments batch by batch and rebuilds indexes, leader epochs and producer state.
 //!
-//! Path: `recovery` says where to begin; this says where the good bytes end and why.
-//! Invariant: a batch is taken only if it is whole, its checksum fits, it begins at or behind the end of the one before it, and its
-//! leader epoch does not go back. The first that fails ends the log, whatever follows.
+//! `recovery` chooses the starting point, and this module reports where the valid data ends and why. A batch is valid
+//! if it is complete, its checksum matches, it starts at or after the end of the previous batch, and its leader epoch
+//! does not decrease. The log ends at the first invalid batch.
 
 use std::io;
 use std::ops::Range;
@@ -20,47 +20,47 @@ use crate::log::segment::{FileKind, Position, indexed};
 use crate::log::snapshot;
 use crate::log::walk::walk;
 
-/// Why the scan of a segment ended.
+/// The reason that the scan of a segment stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Stopped {
-    /// The file ends with a whole batch, or with zeros behind it.
+    /// The file ends with a complete batch, optionally followed by zero padding.
     AtEnd,
-    /// Something else follows the last whole batch.
+    /// Invalid data follows the last complete batch.
     AtDamage,
-    /// The first batch does not fit what the state files say.
+    /// The first batch contradicts the index or the leader epoch checkpoint.
     AgainstState,
 }
 
-/// One segment as it was found.
+/// The result of scanning one segment.
 pub(super) struct Scanned {
     pub(super) base: Offset,
     pub(super) file: File,
-    /// Bytes in the file.
+    /// The size of the file, including any padding or invalid data.
     pub(super) file_len: u64,
-    /// Bytes of whole batches.
+    /// The position after the last valid batch.
     pub(super) end: Position,
     pub(super) index: SegmentIndex,
     pub(super) batches: u64,
     pub(super) stopped: Stopped,
-    /// Producer snapshot of its end, if another segment follows and the producers were known there.
+    /// The producer snapshot at the segment's end, if another segment follows and the producer state was known.
     pub(super) snapshot_at_end: Option<Vec<u8>>,
 }
 
-/// From where on batches are replayed for the state of the producers.
+/// The starting point from which the scan rebuilds the producer state.
 pub(super) enum Known {
-    /// The scan begins at the start of the log: from there.
+    /// The scan starts at the beginning of the log and replays every batch.
     All(Producers),
-    /// A snapshot of this offset, brought forward by the batches from there on.
+    /// The scan starts from a snapshot at this offset and replays the batches after it.
     Snapshot(Offset, Producers),
-    /// No snapshot was believed.
+    /// No valid snapshot is available.
     Nothing,
 }
 
-/// What is learnt on the way through the segments.
+/// Accumulates leader epochs and producer state across the scanned segments.
 pub(super) struct Scanner<'a> {
     folder: &'a Path,
     epochs: EpochCache,
-    /// Offset of the first batch seen.
+    /// The base offset of the first scanned batch.
     begin: Option<Offset>,
     end: Option<Offset>,
     known: Known,
@@ -71,17 +71,17 @@ impl<'a> Scanner<'a> {
         Self { folder, epochs, begin: None, end: None, known }
     }
 
-    /// Offset behind the last batch that was taken.
+    /// Returns the offset after the last valid batch.
     pub(super) fn end(&self) -> Option<Offset> {
         self.end
     }
 
-    /// Offset of the first batch that was seen.
+    /// Returns the base offset of the first scanned batch.
     pub(super) fn begin(&self) -> Option<Offset> {
         self.begin
     }
 
-    /// Verifies one segment from the last entry of `index` on.
+    /// Validates one segment, starting at the last entry of `index`.
     pub(super) async fn segment(&mut self, file: File, mut index: SegmentIndex, file_len: u64) -> io::Result<Scanned> {
         let base = index.base();
         let mut at = index.last_entry().map_or(Position::ZERO, |(_, position)| Position::new(position));
@@ -96,11 +96,12 @@ impl<'a> Scanner<'a> {
                 Ok(ScanEnd::Complete) if at >= limit => break Stopped::AtEnd,
                 Ok(ScanEnd::Complete) if !bytes.is_empty() => len = SCAN_BYTES,
                 Ok(ScanEnd::Torn { need, .. }) if need <= limit.since(at) && need <= BATCH_BYTES_MAX => {
-                    assert!(taken > 0 || need > bytes.len(), "a torn batch needs more bytes");
+                    assert!(taken > 0 || need > bytes.len(), "an incomplete batch must need more bytes than were read");
                     len = need.max(SCAN_BYTES);
                 }
                 Ok(ScanEnd::Zeros) if limit.since(at) < sakia_io::BLOCK => break Stopped::AtEnd,
-                // A header begins with its offset, whose first bytes are zeros: there may be no more of it in what was read.
+                // A header starts with the base offset, whose leading bytes are zero, so these zeros may be a partially
+                // read header.
                 Ok(ScanEnd::Zeros) if taken > 0 && bytes.len() - taken < HEADER_LEN => len = SCAN_BYTES,
                 Ok(reason) => {
                     self.warn(base, at, file_len, &reason.to_string());
@@ -112,7 +113,7 @@ impl<'a> Scanner<'a> {
         Ok(Scanned { base, file, file_len, end: at, index, batches, stopped, snapshot_at_end: None })
     }
 
-    /// Takes the whole, fitting batches at the start of `bytes`. Returns how many bytes they have and why there are no more.
+    /// Processes the valid batches at the start of `bytes`. Returns their total size and the reason for stopping.
     fn take(
         &mut self,
         bytes: &[u8],
@@ -144,19 +145,19 @@ impl<'a> Scanner<'a> {
             *batches += 1;
             taken += header.len;
         }
-        (taken, Ok(walk.end().expect("the walk has ended")))
+        (taken, Ok(walk.end().expect("the iterator is exhausted")))
     }
 
-    /// Why a whole batch does not belong here.
+    /// Returns the reason that a batch's offsets or leader epoch are invalid at this point of the log, if they are.
     fn misplaced(&self, batch: &BatchHeader, base: Offset) -> Option<&'static str> {
         let latest = self.epochs.latest().map(|latest| latest.epoch);
         let spread = batch.last_offset().since(base).map(|delta| delta.get());
         if batch.base_offset < base || self.end.is_some_and(|end| batch.base_offset < end) {
-            Some("an offset goes back")
+            Some("offset decreases")
         } else if batch.leader_epoch.is_none() || batch.leader_epoch < latest {
-            Some("a leader epoch goes back")
+            Some("leader epoch decreases")
         } else if spread.is_none_or(|spread| spread > i64::from(i32::MAX)) {
-            Some("an offset lies too far from the base of the segment")
+            Some("offset is too far from the segment's base offset")
         } else {
             None
         }
@@ -165,7 +166,7 @@ impl<'a> Scanner<'a> {
     fn learn(&mut self, batch: &BatchHeader) {
         self.begin.get_or_insert(batch.base_offset);
         self.end = Some(batch.next_offset());
-        let epoch = batch.leader_epoch.expect("looked at before");
+        let epoch = batch.leader_epoch.expect("leader epoch was validated");
         let _ = self.epochs.assign(epoch, batch.base_offset);
         match &mut self.known {
             Known::All(producers) => producers.record(batch),
@@ -174,12 +175,13 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// The producer snapshot of `end`, where the scan is now.
+    /// Serializes the producer state at `end`, the scan's current offset.
     pub(super) fn snapshot(&self, end: Offset) -> Option<Vec<u8>> {
         self.producers(end).map(snapshot::encode)
     }
 
-    /// The producers at `end`, unless there is a gap between the snapshot and what was seen.
+    /// Returns the producer state at `end`, or `None` if the snapshot and the scanned batches do not cover the log up
+    /// to there.
     pub(super) fn producers(&self, end: Offset) -> Option<&Producers> {
         match &self.known {
             Known::All(producers) => Some(producers),
@@ -191,7 +193,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// The epochs of a log that ends at `end`. The file may have known one whose records were lost.
+    /// Returns the leader epoch cache truncated to `end`. The checkpoint may list epochs whose records were lost.
     pub(super) fn into_epochs(mut self, end: Offset) -> EpochCache {
         self.epochs.cut_end(end);
         self.epochs
@@ -199,12 +201,13 @@ impl<'a> Scanner<'a> {
 
     fn warn(&self, base: Offset, at: Position, file_len: u64, reason: &str) {
         let file = FileKind::Log.path(self.folder, base);
-        tracing::warn!(file = %file.display(), position = at.get(), file_len, reason, "the log ends before its file does");
+        tracing::warn!(file = %file.display(), position = at.get(), file_len, reason, "found invalid data after the last valid batch in segment");
     }
 }
 
-/// Records the producers of the batches in a part of a segment that begins at a batch, those that lie in `range`, by their
-/// headers alone. A rotten one may name any offset: one that goes back is passed over.
+/// Updates the producer state from the headers of the batches in `part` whose offsets are in `range`.
+///
+/// `part` must start at a batch boundary. Checksums are not verified, so batches with out-of-order offsets are skipped.
 pub(super) async fn replay_headers(
     file: &File,
     part: Range<Position>,
@@ -226,7 +229,7 @@ pub(super) async fn replay_headers(
         if batches.position() == 0 {
             match BatchHeader::parse(&bytes) {
                 Ok(batch) if batch.len > bytes.len() && batch.len <= part.end.since(at) => read_len = batch.len,
-                // Not verified here; a reader will meet it and say so.
+                // Stop at invalid data. It is reported when a fetch reads it.
                 _ => return Ok(()),
             }
         }

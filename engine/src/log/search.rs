@@ -1,7 +1,7 @@
-//! Finding the offset that belongs to a time (ListOffsets by timestamp).
+//! Offset lookup by timestamp, for ListOffsets.
 //!
-//! Path: segments by their largest timestamp, then the time index, then the batches from there on, then the records of one
-//! batch. A compressed batch is decompressed under a bound.
+//! The search picks a segment by its largest timestamp, consults the time index, scans the batches from there, and
+//! finally scans the records of one batch. Decompression is size-limited.
 
 use sakia_protocol::batch::{BatchRecords, headers};
 use sakia_protocol::ids::Offset;
@@ -9,20 +9,20 @@ use sakia_protocol::ids::Offset;
 use crate::log::limits::{BATCH_BYTES_MAX, SCAN_BYTES};
 use crate::log::{AtLeastOne, Log, LogError};
 
-/// What is looked for.
+/// The record that a timestamp search looks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TimestampQuery {
-    /// The first record at or after this time (ms).
+    /// The first record with a timestamp (ms) at or after this one.
     At(i64),
-    /// The first record with the largest time of all.
+    /// The first record with the largest timestamp in the log.
     Max,
 }
 
 impl Log {
-    /// The time (ms) and offset of the record asked for, among those from `start` on and below `below`; `None` if there is none.
+    /// Returns the timestamp (ms) and offset of the matching record between the log start offset and `below`, if any.
     ///
     /// # Errors
-    /// As `read`.
+    /// Returns the same errors as [`Log::read`].
     pub async fn offset_for_timestamp(
         &self,
         query: TimestampQuery,
@@ -69,7 +69,7 @@ impl Log {
         self.scan_for(from.max(self.start()), max_ms, below).await
     }
 
-    /// The first record from `from` on, and below `below`, with at least this time.
+    /// Finds the first record in `from..below` with a timestamp at or after `timestamp_ms`.
     async fn scan_for(
         &self,
         mut from: Offset,
@@ -100,8 +100,8 @@ impl Log {
         self.0.state.borrow().segments.iter().map(|segment| segment.base).collect()
     }
 
-    /// The largest timestamp of a segment; reads its index if it is not known yet. `None` for a segment without timestamps, or one
-    /// that has gone meanwhile.
+    /// Returns a segment's largest timestamp, loading its index if necessary. Returns `None` if the segment has no
+    /// timestamps or has been deleted.
     pub(super) async fn max_timestamp_of(&self, base: Offset) -> Result<Option<i64>, LogError> {
         let known = self.0.state.borrow().segment(base).map(|segment| segment.max_timestamp_known);
         match known {
@@ -116,10 +116,11 @@ impl Log {
     }
 }
 
-/// The time (ms) and offset of the first record at or after a time, among those from `start` on, in whole batches.
+/// Returns the timestamp (ms) and offset of the first record in `batches` at or after both `timestamp_ms` and offset
+/// `start`.
 ///
 /// # Errors
-/// A batch cannot be read: its first offset, and why.
+/// Returns the base offset of a batch that cannot be decoded, and the reason.
 pub fn search_batches(
     batches: &[u8],
     timestamp_ms: i64,

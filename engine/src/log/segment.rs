@@ -1,10 +1,10 @@
-//! One local file of a log, `<base offset, 20 digits>.log`, with its indexes.
+//! A log segment: the file `<base offset, 20 digits>.log` and its indexes.
 //!
-//! Path: bytes come from the tail chunk (`writer`), go to cold readers (`reader`). A segment is *active* while batches are
-//! appended to it, then *settled*: first its file is cut to its real length (direct writes leave zeros up to the block's
-//! end), then it is synced and its index files stand; from then on it never changes, and its index is in memory only while
-//! somebody reads.
-//! Invariant: `end` counts whole batches only. Offsets of a segment lie in `base..base of the next one`.
+//! A segment is *active* while batches are appended to it. After it is rolled, its file is trimmed, because direct
+//! writes pad the last block with zeros. It is then synced, its index files are written, and it is *finalized*. A
+//! finalized segment is immutable, and its index is in memory only while it is being read.
+//!
+//! `end` is always at a batch boundary. A segment's offsets range from its base offset up to that of the next segment.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,88 +15,92 @@ use sakia_protocol::ids::Offset;
 
 use crate::log::index::{IndexedBatch, MaxTimestamp, SegmentIndex};
 
-/// A byte of a segment, counted from its start. Below 2^31, so that an index entry can hold it.
+/// A byte position in a segment. It is below 2^31, so that it fits in an index entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Position(u32);
 
 impl Position {
-    /// The first byte.
+    /// The start of a segment.
     pub const ZERO: Self = Self(0);
-    /// No segment reaches further.
+    /// The maximum segment size.
     pub const MAX: Self = Self(i32::MAX.unsigned_abs());
 
-    /// Wraps a number below 2^31; panics otherwise.
+    /// Creates a position.
+    ///
+    /// # Panics
+    /// Panics if `value` is 2^31 or larger.
     #[must_use]
     pub const fn new(value: u32) -> Self {
         assert!(value <= Self::MAX.0, "a segment is below 2 GiB");
         Self(value)
     }
 
-    /// A length read from the disk; `None` if no segment can be so long.
+    /// Converts a file length. Returns `None` if it exceeds the maximum segment size.
     #[must_use]
     pub fn from_len(len: u64) -> Option<Self> {
         u32::try_from(len).ok().filter(|value| *value <= Self::MAX.0).map(Self)
     }
 
-    /// The plain number.
+    /// Returns the position as an integer.
     #[must_use]
     pub const fn get(self) -> u32 {
         self.0
     }
 
-    /// As a file position.
+    /// Returns the position as a file offset.
     #[must_use]
     pub fn in_file(self) -> u64 {
         u64::from(self.0)
     }
 
-    /// The byte `len` further on.
+    /// Returns the position `len` bytes later.
     #[must_use]
     pub fn advance(self, len: usize) -> Self {
         let len = u32::try_from(len).expect("a batch is below 2 GiB");
         Self::new(self.0.checked_add(len).expect("a segment is below 2 GiB"))
     }
 
-    /// Bytes from `earlier` to here.
+    /// Returns the number of bytes between `earlier` and this position.
     #[must_use]
     pub fn since(self, earlier: Self) -> usize {
-        let len = self.0.checked_sub(earlier.0).expect("the earlier position is not behind");
-        usize::try_from(len).expect("32 bits fit")
+        let len = self.0.checked_sub(earlier.0).expect("`earlier` must not be after this position");
+        usize::try_from(len).expect("u32 fits in usize")
     }
 
-    /// The start of the block it lies in.
+    /// Rounds the position down to a block boundary.
     #[must_use]
     pub fn block(self) -> Self {
-        let in_block = u32::try_from(self.in_block()).expect("below a block");
+        let in_block = u32::try_from(self.in_block()).expect("block size fits in u32");
         Self(self.0 - in_block)
     }
 
-    /// Bytes of its block that lie before it.
+    /// Returns the position's offset within its block.
     #[must_use]
     pub fn in_block(self) -> usize {
-        usize::try_from(self.0).expect("32 bits fit") % BLOCK
+        usize::try_from(self.0).expect("u32 fits in usize") % BLOCK
     }
 }
 
-/// How far a segment is from being unchangeable.
+/// The lifecycle stage of a segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Stage {
-    /// Batches are appended.
+    /// The segment accepts appends.
     Active,
-    /// Rolled; the file still ends with zeros, or is not written yet. Holds the producer snapshot of the roll.
+    /// The segment is rolled, but its file is still padded or not fully written. Holds the producer snapshot taken at
+    /// the roll.
     Rolled(Vec<u8>),
-    /// Cut to its length; not synced, index files not written.
+    /// The file is trimmed to its exact length but not synced, and the index files are not written.
     Cut(Vec<u8>),
-    /// On stable storage with its index files.
+    /// The segment and its index files are durable.
     Settled,
 }
 
-/// When a segment is full.
+/// The limits at which the active segment is rolled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RollSettings {
-    /// `segment.bytes`: a batch that would reach beyond starts the next segment.
+    /// `segment.bytes`: a batch that would exceed this size starts a new segment.
     pub bytes: u32,
-    /// `segment.ms`: from the first batch's timestamp to the next batch's.
+    /// `segment.ms`: the maximum time between the timestamps of the first batch and a new batch.
     pub age: Duration,
 }
 
@@ -104,20 +108,20 @@ pub(super) struct Segment {
     pub(super) base: Offset,
     pub(super) end: Position,
     pub(super) stage: Stage,
-    /// In memory for the active segment and while a settled one is read.
+    /// Loaded until the segment is finalized, and afterwards only while it is open for reading.
     pub(super) index: Option<SegmentIndex>,
-    /// Known from the index once it was loaded.
+    /// The largest timestamp. Valid only if `max_timestamp_known` is set, which requires loading the index once.
     pub(super) max_timestamp: Option<MaxTimestamp>,
     pub(super) max_timestamp_known: bool,
-    /// Timestamp of the first batch (ms), the clock of `segment.ms`.
+    /// The timestamp (ms) of the first batch, from which `segment.ms` is measured.
     pub(super) first_timestamp_ms: Option<i64>,
-    /// When the segment was begun, for batches without timestamps.
+    /// The creation time (ms), used when batches have no timestamps.
     pub(super) begun_ms: i64,
     pub(super) file: Option<File>,
 }
 
 impl Segment {
-    /// A segment that nothing was appended to yet; its file comes with the first write.
+    /// Creates an empty active segment. Its file is created by the first write.
     pub(super) fn begin(base: Offset, now_ms: i64) -> Self {
         Self {
             base,
@@ -132,14 +136,14 @@ impl Segment {
         }
     }
 
-    /// A settled segment found in the folder.
+    /// Creates the entry for a finalized segment that already exists on disk.
     pub(super) fn found(base: Offset, end: Position, now_ms: i64) -> Self {
         Self { end, stage: Stage::Settled, index: None, max_timestamp_known: false, ..Self::begin(base, now_ms) }
     }
 
-    /// Takes note of a batch that now stands at the segment's end.
+    /// Updates the index and size for a batch appended to the segment.
     pub(super) fn add(&mut self, batch: &BatchHeader) {
-        assert!(self.base <= batch.base_offset, "a batch lies in its segment");
+        assert!(self.base <= batch.base_offset, "batch must not start below the segment's base offset");
         let indexed = indexed(batch, self.end);
         self.index.as_mut().expect("an active segment has its index in memory").add(indexed);
         if self.end == Position::ZERO && batch.max_timestamp_ms >= 0 {
@@ -149,7 +153,7 @@ impl Segment {
         self.max_timestamp = self.index.as_ref().and_then(SegmentIndex::max_timestamp);
     }
 
-    /// Whether the batch must go to a new segment (Kafka's rule).
+    /// Returns whether the segment must be rolled before appending `batch`, by the same rules as in Kafka.
     pub(super) fn is_full_for(&self, batch: &BatchHeader, settings: RollSettings, now_ms: i64) -> bool {
         if self.end == Position::ZERO {
             return false;
@@ -164,20 +168,20 @@ impl Segment {
         too_long || spread > i64::from(i32::MAX) || waited_ms > millis(settings.age)
     }
 
-    /// Whether an idle segment is old enough to be rolled. One that was begun lately is not, however old the records are that are written
-    /// to it: each look would close another one.
+    /// Returns whether an idle segment has exceeded `segment.ms`. A recently created segment never has, or a log that
+    /// receives old timestamps would roll at every check.
     pub(super) fn is_old(&self, settings: RollSettings, now_ms: i64) -> bool {
         let since_ms = self.first_timestamp_ms.unwrap_or(self.begun_ms).max(self.begun_ms);
         self.end != Position::ZERO && now_ms.saturating_sub(since_ms) > millis(settings.age)
     }
 
-    /// Whether it has records, and was begun longer ago than this.
+    /// Returns whether the segment is non-empty and was created more than `limit` ago.
     pub(super) fn is_open_beyond(&self, limit: Option<Duration>, now_ms: i64) -> bool {
         self.end != Position::ZERO && limit.is_some_and(|limit| now_ms.saturating_sub(self.begun_ms) > millis(limit))
     }
 
-    /// Whether all of its records are older than this. A timestamp from the future does not say when its record came: then it is as old as the
-    /// segment.
+    /// Returns whether all records are older than `age`. If the largest timestamp is in the future, the segment's
+    /// creation time is used instead.
     pub(super) fn is_older_than(&self, age: Option<Duration>, now_ms: i64) -> bool {
         let newest_ms = self.max_timestamp.filter(|_| self.end != Position::ZERO).map(|newest| newest.timestamp_ms);
         let since_ms = newest_ms.map(|newest_ms| if newest_ms > now_ms { self.begun_ms } else { newest_ms });
@@ -185,7 +189,7 @@ impl Segment {
     }
 }
 
-/// What the index needs of a batch at `position`.
+/// Extracts the indexed fields of a batch at `position`.
 pub(super) fn indexed(batch: &BatchHeader, position: Position) -> IndexedBatch {
     IndexedBatch {
         last: batch.last_offset(),
@@ -199,25 +203,25 @@ fn millis(age: Duration) -> i64 {
     i64::try_from(age.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Kinds of files that carry an offset in their name.
+/// The kinds of files that are named after an offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileKind {
-    /// Batches.
+    /// The record batches.
     Log,
-    /// Offset index.
+    /// The sparse index from offset to position.
     OffsetIndex,
-    /// Time index.
+    /// The sparse index from timestamp to offset.
     TimeIndex,
-    /// Aborted transactions.
+    /// The index of aborted transactions.
     TransactionIndex,
-    /// Producer state when the log ended at the offset.
+    /// The producer state as of the offset in the file name.
     Snapshot,
 }
 
 impl FileKind {
     const ALL: [Self; 5] = [Self::Log, Self::OffsetIndex, Self::TimeIndex, Self::TransactionIndex, Self::Snapshot];
 
-    /// Kafka's ending.
+    /// Returns the file extension that Kafka uses.
     #[must_use]
     pub fn ending(self) -> &'static str {
         match self {
@@ -229,13 +233,13 @@ impl FileKind {
         }
     }
 
-    /// The file of this kind for `offset` in the partition's folder.
+    /// Returns the path of this kind of file for `offset` in a partition directory.
     #[must_use]
     pub fn path(self, folder: &Path, offset: Offset) -> PathBuf {
         folder.join(format!("{offset:020}.{}", self.ending()))
     }
 
-    /// Reads a file's name; `None` if it is none of these.
+    /// Parses a file name into its offset and kind. Returns `None` for any other file.
     #[must_use]
     pub fn parse(name: &str) -> Option<(Offset, Self)> {
         let (digits, ending) = name.split_once('.')?;
@@ -251,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_names_are_kafkas() {
+    fn file_names_match_kafka() {
         let path = FileKind::TimeIndex.path(Path::new("/data/orders-0"), Offset::new(4500));
         assert_eq!(path, Path::new("/data/orders-0/00000000000000004500.timeindex"));
         assert_eq!(FileKind::parse("00000000000000004500.log"), Some((Offset::new(4500), FileKind::Log)));
@@ -263,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_know_their_block() {
+    fn position_splits_into_block_and_remainder() {
         let position = Position::new(8200);
         assert_eq!((position.block(), position.in_block()), (Position::new(8192), 8));
         assert_eq!(position.advance(10).since(Position::new(8192)), 18);

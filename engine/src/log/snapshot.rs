@@ -1,16 +1,18 @@
-//! The file of the producer state, `<offset, 20 digits>.snapshot`: what was known when the log ended at that offset.
+//! The producer snapshot file, `<offset, 20 digits>.snapshot`, which holds the producer state as of that offset.
 //!
-//! Pure. Kafka's version 1, so that Kafka's tools and KIP-405's remote storage read it:
+//! This module performs no I/O. The format is Kafka's version 1, so Kafka's tools and KIP-405 remote storage can read
+//! it:
 //! ```text
 //!  0  version          i16 = 1
 //!  2  crc              u32   CRC-32C over 6..end
 //!  6  entries          i32
-//!     per batch that is remembered of a producer, oldest first, 46 bytes:
+//!     46 bytes for each retained batch of each producer, oldest first:
 //!     producer_id i64 | epoch i16 | last_sequence i32 | last_offset i64 | offset_delta i32 | timestamp i64
 //!     coordinator_epoch i32 | open_transaction i64 (-1: none)
 //! ```
-//! All big-endian. Kafka writes an entry for the last batch of a producer only, and where it reads several it keeps the last; so
-//! this file is one that it reads, and no repetition is taken for a gap by whoever opens the log or truncates it.
+//! All fields are big-endian. Kafka writes only each producer's last batch, and keeps the last entry if it reads
+//! several. Sakia writes every retained batch, so that a retry is still detected as a duplicate after recovery or
+//! truncation.
 
 use sakia_io::planted::{Planted, is_planted};
 use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
@@ -24,24 +26,24 @@ const HEAD_BYTES: usize = 10;
 const CRC_START: usize = 6;
 const ENTRY_BYTES: usize = 46;
 
-/// A snapshot that is not believed.
+/// The reason that a producer snapshot failed validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SnapshotDamage {
-    /// Too short, or not as long as its count of entries says.
-    #[error("{0} bytes are no whole snapshot")]
+    /// The file is too short, or its size does not match its entry count.
+    #[error("invalid snapshot size of {0} bytes")]
     Length(usize),
-    /// Written by something newer.
-    #[error("version {0} is not 1")]
+    /// The format version is not supported.
+    #[error("unsupported snapshot version {0}, expected 1")]
     Version(i16),
-    /// Bytes were changed.
-    #[error("the checksum does not fit")]
+    /// The CRC does not match the contents.
+    #[error("checksum mismatch")]
     Checksum,
-    /// A negative number where none may be, a batch that cannot follow the one before it, or one behind the end of the log.
-    #[error("entry {0} holds an impossible number")]
+    /// An entry has an invalid negative field, is out of order, or refers to an offset beyond the snapshot's.
+    #[error("entry {0} is invalid")]
     Entry(usize),
 }
 
-/// The snapshot's bytes.
+/// Serializes the producer state as a snapshot file.
 #[must_use]
 pub fn encode(producers: &Producers) -> Vec<u8> {
     let mut bytes = vec![0; HEAD_BYTES];
@@ -53,7 +55,7 @@ pub fn encode(producers: &Producers) -> Vec<u8> {
             push_entry(&mut bytes, id, producer, Some(batch), batch.timestamp_ms);
         }
         push_entry(&mut bytes, id, producer, last, producer.last_timestamp_ms);
-        count += i32::try_from(older.len() + 1).expect("a window is short");
+        count += i32::try_from(older.len() + 1).expect("batch count fits in i32");
     }
     bytes[6..10].copy_from_slice(&count.to_be_bytes());
     let crc = crc32c::crc32c(&bytes[CRC_START..]);
@@ -69,7 +71,8 @@ fn push_entry(
     batch: Option<&WrittenBatch>,
     timestamp_ms: i64,
 ) {
-    let delta = batch.map_or(0, |batch| i32::try_from(batch.offset_delta.get()).expect("the delta of one batch"));
+    let delta =
+        batch.map_or(0, |batch| i32::try_from(batch.offset_delta.get()).expect("offset delta of a batch fits in i32"));
     bytes.extend_from_slice(&id.get().to_be_bytes());
     bytes.extend_from_slice(&producer.epoch.get().to_be_bytes());
     bytes.extend_from_slice(&batch.map_or(-1, |batch| batch.last_sequence).to_be_bytes());
@@ -80,10 +83,11 @@ fn push_entry(
     bytes.extend_from_slice(&Offset::to_wire(producer.open_transaction).to_be_bytes());
 }
 
-/// Reads a snapshot back, that of a log which ended at `end`. One that knows of more belongs to another log.
+/// Parses a snapshot taken at offset `end`. A snapshot that refers to later offsets belongs to another log and is
+/// rejected.
 ///
 /// # Errors
-/// What is wrong with it; the caller then takes an older one and replays more of the log.
+/// Returns the failed check. The caller then uses an older snapshot and replays more of the log.
 pub fn decode(bytes: &[u8], end: Offset) -> Result<Producers, SnapshotDamage> {
     let Some((head, entries)) = bytes.split_first_chunk::<HEAD_BYTES>() else {
         return Err(SnapshotDamage::Length(bytes.len()));
@@ -130,7 +134,7 @@ fn decode_entry(entry: &[u8; ENTRY_BYTES]) -> Option<(ProducerId, Producer)> {
 }
 
 fn field<const N: usize>(entry: &[u8; ENTRY_BYTES], at: usize) -> [u8; N] {
-    *entry[at..].first_chunk().expect("fields lie inside an entry")
+    *entry[at..].first_chunk().expect("field must be within the entry")
 }
 
 #[cfg(test)]
@@ -160,7 +164,7 @@ mod tests {
         producers
     }
 
-    /// One producer with its last `count` batches of ten records.
+    /// Returns the state of one producer with `count` batches of ten records.
     fn with_window(count: i32) -> Producers {
         let mut producers = Producers::default();
         for number in 0..count {
@@ -183,21 +187,21 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_reads_back_as_it_was() {
+    fn snapshot_round_trips() {
         assert_eq!(decode(&encode(&producers()), END), Ok(producers()));
         assert_eq!(decode(&encode(&Producers::default()), END), Ok(Producers::default()));
         assert_eq!(encode(&producers()).len(), HEAD_BYTES + 2 * ENTRY_BYTES);
     }
 
     #[test]
-    fn every_batch_that_may_be_repeated_is_in_it() {
+    fn snapshot_includes_all_retained_batches() {
         let producers = with_window(5);
         assert_eq!(producers.producer(ProducerId::new(7)).map(|producer| producer.window.len()), Some(5));
         assert_eq!(decode(&encode(&producers), END), Ok(producers));
     }
 
     #[test]
-    fn batches_that_cannot_follow_each_other_are_recognised() {
+    fn out_of_order_entries_are_rejected() {
         let mut bytes = encode(&with_window(2));
         let (first, second) = bytes[HEAD_BYTES..].split_at_mut(ENTRY_BYTES);
         first.swap_with_slice(second);
@@ -207,23 +211,23 @@ mod tests {
     }
 
     #[test]
-    fn the_snapshot_of_a_longer_log_is_recognised() {
+    fn snapshot_of_longer_log_is_rejected() {
         let bytes = encode(&producers());
         assert_eq!(decode(&bytes, Offset::new(109)), Err(SnapshotDamage::Entry(0)));
         assert_eq!(decode(&bytes, Offset::new(110)), Ok(producers()));
     }
 
     #[test]
-    fn the_bytes_are_kafkas_version_1() {
+    fn encoding_matches_kafka_version_1() {
         let golden = include_bytes!("../../testdata/log/two-producers.snapshot");
         assert_eq!(encode(&producers()), golden);
     }
 
     #[test]
-    fn every_changed_bit_and_every_cut_is_recognised() {
+    fn bit_flips_and_truncation_are_detected() {
         let bytes = encode(&producers());
         for len in 0..bytes.len() {
-            assert!(decode(&bytes[..len], END).is_err(), "cut at {len}");
+            assert!(decode(&bytes[..len], END).is_err(), "truncated at {len}");
         }
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.clone();

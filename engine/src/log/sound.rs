@@ -1,8 +1,8 @@
-//! What is sound of a segment with damaged bytes, for a reader that has to go on without them: a group coordinator that loads.
+//! Salvages the valid batches of a corrupt segment, for readers that must continue, such as a loading group
+//! coordinator.
 //!
-//! Path: a read that ends at damage, or gives a batch whose checksum is wrong → the segment from there on, byte by byte where no batch
-//! is → its whole batches. A usual read goes on only where the index names a batch again.
-//! Invariant: offsets rise within those of the segment, so nothing is taken for a batch that only looks like one.
+//! A normal read resumes only at the next index entry. Salvage instead searches byte by byte for the next valid batch.
+//! Offsets must increase and stay within the segment's range, so record data that resembles a batch is not accepted.
 
 use std::io;
 use std::ops::Range;
@@ -17,11 +17,14 @@ use crate::log::segment::Position;
 use crate::log::{Log, LogError, is_want};
 
 impl Log {
-    /// Hands on the sound batches of the segment that holds `from`, which is stored, from the one with this offset on. Returns where a
-    /// usual read goes on: behind all that is stored of the segment.
+    /// Passes each valid batch from offset `from` to the end of its segment to the callback. `from` must be below the
+    /// written offset.
+    ///
+    /// Returns the offset after the segment's written data, where normal reads can resume.
     ///
     /// # Errors
-    /// `Unreadable`: files or memory are wanting, so it is to be tried again; `Closed`; `Offline`.
+    /// [`LogError::Unreadable`] if memory or file descriptors are exhausted; the caller should retry.
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn sound_batches(&self, from: Offset, mut take: impl FnMut(StoredBatch<'_>)) -> Result<Offset, LogError> {
         self.check_open()?;
         let (base, mut at, limit, next) = {
@@ -36,14 +39,14 @@ impl Log {
         let file = match File::open(&path, OpenOptions { direct: true, ..OpenOptions::default() }).await {
             Ok(file) => file,
             Err(error) if is_want(&error) => return Err(wanting(error)),
-            // Nothing of it is left.
+            // The file cannot be opened, so there is nothing to salvage.
             Err(_) => return Ok(next),
         };
         let (mut offsets, mut len) = (base..next, SCAN_BYTES);
         while at < limit {
             let asked = len.min(limit.since(at));
             let bytes = read_around(&file, at, asked).await.map_err(wanting)?;
-            // A file that is shorter than the log has no more than this.
+            // After a short read, the file has no more data.
             let left = if bytes.len() < asked { bytes.len() } else { limit.since(at) };
             let (done, reaches) = sweep(&bytes, left, &mut offsets, |batch| {
                 if batch.header.next_offset() > from {
@@ -60,7 +63,7 @@ impl Log {
     }
 }
 
-/// Bytes of a segment, with zeros for the blocks that the disk cannot read.
+/// Reads from a segment, substituting zeros for unreadable blocks.
 async fn read_around(file: &File, at: Position, len: usize) -> io::Result<Bytes> {
     match file.read(at.in_file(), len).await {
         Err(error) if !is_want(&error) => {}
@@ -80,8 +83,10 @@ async fn read_around(file: &File, at: Position, len: usize) -> io::Result<Bytes>
     Ok(bytes.freeze())
 }
 
-/// Hands on the sound batches in some bytes, behind which the segment goes on up to `left`. Returns how many of the bytes need not be looked at
-/// again, and the length of the batch that may begin there, if it reaches beyond them. Pure.
+/// Passes each valid batch in `bytes` to the callback. `left` is the distance from the start of `bytes` to the
+/// segment's end.
+///
+/// Returns the number of bytes consumed and, if a possible batch there extends past the buffer, its length.
 fn sweep(
     bytes: &[u8],
     left: usize,

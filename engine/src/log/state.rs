@@ -1,9 +1,10 @@
-//! What one log knows in memory, and the steps that change it without waiting: append, lend, roll.
+//! The in-memory state of a log and its synchronous operations: append, lease and roll.
 //!
-//! Path: from the checked batch to the tail chunk. Everything here is synchronous, so no other task sees it halfway.
-//! Invariant: recovery point ≤ synced ≤ stored ≤ appended and start ≤ stored; the last segment is the active one, and segments
-//! are in the order of their base offsets.
-//! Cost of an append: one copy of the batch; allocations only for a fresh chunk, a roll, or an index that grows.
+//! No operation awaits, so other tasks never observe a partial update. An append copies the batch once, and allocates
+//! only for a new chunk, a roll or index growth.
+//!
+//! The offsets satisfy `recovery_point <= synced_offset <= written_offset <= log_end_offset` and `log_start_offset <=
+//! written_offset`. Segments are sorted by base offset, and the last one is active.
 
 use std::collections::VecDeque;
 
@@ -19,29 +20,29 @@ use crate::log::segment::{Position, RollSettings, Segment, Stage};
 use crate::log::snapshot;
 use crate::log::tail::{End, Tail, TailFull};
 
-/// Bytes lent to the combiner: whole batches of one leader epoch.
+/// Whole batches of one leader epoch, leased to the combiner for upload without copying.
 #[derive(Debug, Clone)]
 pub struct Lent {
-    /// Offset of the first record.
+    /// The offset of the first record.
     pub base: Offset,
-    /// Offset behind the last.
+    /// The offset after the last record.
     pub next: Offset,
-    /// The one leader epoch of all batches (R5).
+    /// The leader epoch shared by all batches (R5).
     pub leader_epoch: LeaderEpoch,
-    /// Largest timestamp (ms), -1 if there is none.
+    /// The largest timestamp (ms), or -1 if there is none.
     pub max_timestamp_ms: i64,
-    /// CRC-32C of `bytes`, combined from the batches' own sums.
+    /// The CRC-32C of `bytes`, derived from the batches' own checksums.
     pub crc32c: u32,
-    /// The batches.
+    /// The encoded batches.
     pub bytes: Lease,
 }
 
 impl Lent {
-    /// The first batches of `wanted` that have one leader epoch: at most `bytes_max` bytes, but at least one batch.
+    /// Takes the leading batches of a buffer that share a leader epoch, up to `bytes_max` but at least one batch.
     #[must_use]
     pub fn of(wanted: &Lease, bytes_max: usize) -> Self {
-        let first = BatchHeader::parse(wanted).expect("appended bytes are whole batches");
-        let leader_epoch = first.leader_epoch.expect("a stored batch carries its leader epoch");
+        let first = BatchHeader::parse(wanted).expect("tail must contain only whole batches");
+        let leader_epoch = first.leader_epoch.expect("appended batch must have a leader epoch");
         let base = first.base_offset;
         let mut lent = Self { base, next: base, leader_epoch, max_timestamp_ms: -1, crc32c: 0, bytes: Lease::new() };
         let mut len = 0;
@@ -56,7 +57,7 @@ impl Lent {
             len = end;
         }
         lent.bytes = wanted.slice(..len);
-        lent.crc32c = slice_crc(&lent.bytes).expect("appended bytes are whole batches");
+        lent.crc32c = slice_crc(&lent.bytes).expect("tail must contain only whole batches");
         lent
     }
 }
@@ -64,34 +65,35 @@ impl Lent {
 pub(super) struct State {
     pub(super) start: Offset,
     pub(super) recovery_point: Offset,
-    /// Everything below was synced, at that moment; state files may be older.
+    /// The offset below which segment data was synced, at time `synced_at`. State files may lag behind it.
     pub(super) synced: Offset,
     pub(super) synced_at: Moment,
     pub(super) stored: Offset,
-    /// The stored end that the writer task has told: a flush writes too, and its end must not stay unsaid.
+    /// The last written offset that `write_next` returned. A flush also advances the written offset, and that must be
+    /// reported too.
     pub(super) told: Offset,
     pub(super) appended: Offset,
-    /// Where `stored` lies: base of its segment and position in it.
+    /// The segment base offset and byte position that correspond to `written_offset`.
     pub(super) stored_at: (Offset, Position),
     pub(super) segments: VecDeque<Segment>,
-    /// Records below the first segment are to come back, which may be missing since then.
+    /// The time (ms) at which the current backfill began, if one is in progress.
     pub(super) lacks_since_ms: Option<i64>,
     pub(super) tail: Tail,
     pub(super) epochs: EpochCache,
-    /// Leadership that has not written yet.
+    /// The epoch in which this broker leads. It may have no records yet.
     pub(super) begun_epoch: Option<LeaderEpoch>,
     pub(super) producers: Producers,
-    /// Where the log ended when producers were last looked through for old ones.
+    /// The log end offset at the last producer expiration check.
     pub(super) producers_looked_at: Offset,
-    /// Settled segments whose file or index is open, the one used last at the back.
+    /// The finalized segments with an open file or loaded index, least recently used first.
     pub(super) open_settled: VecDeque<Offset>,
-    /// Grows with each truncation; what was read across one is read again.
+    /// Counts truncations. A read is retried if this changes while it is in progress.
     pub(super) cuts: u64,
     pub(super) cutting: bool,
     pub(super) last_append: Moment,
 }
 
-/// What an append needs from outside.
+/// The allocator, roll limits and current time for an append.
 pub(super) struct Surroundings<'a> {
     pub(super) arena: &'a Arena,
     pub(super) roll: RollSettings,
@@ -113,7 +115,7 @@ impl State {
         End { segment: active.base, position: active.end, offset: self.appended }
     }
 
-    /// Appends one batch, given in two parts, with its final header.
+    /// Appends one batch, given as its final header and its body.
     pub(super) fn append(
         &mut self,
         batch: &BatchHeader,
@@ -121,13 +123,10 @@ impl State {
         body: &[u8],
         around: &Surroundings<'_>,
     ) -> Result<(), TailFull> {
-        assert!(
-            !self.cutting || is_planted(Planted::OldResultApplied),
-            "nothing is appended while the log is being truncated"
-        );
-        assert!(batch.base_offset >= self.appended, "offsets never go back");
-        assert_eq!(batch.len, HEADER_LEN + body.len(), "a batch is as long as its header says");
-        let epoch = batch.leader_epoch.expect("a stored batch carries its leader epoch");
+        assert!(!self.cutting || is_planted(Planted::OldResultApplied), "cannot append during a truncation");
+        assert!(batch.base_offset >= self.appended, "batch must not start below the log end offset");
+        assert_eq!(batch.len, HEADER_LEN + body.len(), "batch length must match its header");
+        let epoch = batch.leader_epoch.expect("appended batch must have a leader epoch");
         if self.active().is_full_for(batch, around.roll, around.now_ms) {
             self.roll(around.now_ms);
         }
@@ -139,23 +138,23 @@ impl State {
         self.producers.record(batch);
         self.appended = batch.next_offset();
         self.last_append = around.now;
-        assert!(self.stored <= self.appended, "what is stored was appended");
+        assert!(self.stored <= self.appended, "written offset must not exceed the log end offset");
         Ok(())
     }
 
-    /// Ends the active segment and begins the next one at the end of the log.
+    /// Closes the active segment and starts a new one at the log end offset.
     pub(super) fn roll(&mut self, now_ms: i64) {
         let next = Segment::begin(self.appended, now_ms);
         let at_roll = snapshot::encode(&self.producers);
         let active = self.active_mut();
-        assert!(active.end > Position::ZERO && active.base < next.base, "an empty segment is not rolled");
+        assert!(active.end > Position::ZERO && active.base < next.base, "cannot roll an empty segment");
         assert_eq!(active.stage, Stage::Active, "the last segment is the active one");
         active.stage = Stage::Rolled(at_roll);
         self.segments.push_back(next);
     }
 
-    /// Whole batches from `from` on that lie in one chunk and have one leader epoch: at most `bytes_max` bytes, but at least
-    /// one batch. `None` if nothing was appended there, or if it is no longer in memory.
+    /// Leases whole batches of one chunk and one leader epoch, starting at `from`, up to `bytes_max` but at least one
+    /// batch. Returns `None` if `from` is at the log end or is no longer in memory.
     pub(super) fn lend(&self, from: Offset, bytes_max: usize) -> Option<Lent> {
         if from >= self.appended {
             return None;
@@ -164,17 +163,18 @@ impl State {
         let skipped = self.position_in(held.segment, held.position, &held.bytes, from);
         let wanted = held.bytes.slice(skipped..);
         let lent = Lent::of(&wanted, bytes_max);
-        assert_eq!(lent.base, from, "a lease begins at a batch");
+        assert_eq!(lent.base, from, "lease must start at a batch boundary");
         Some(lent)
     }
 
-    /// Where the batch that holds `offset`, or else the next one, begins in `bytes`, which start at `position` of a segment.
+    /// Returns the index in `bytes` of the batch that contains `offset`, or else of the next batch. `bytes` starts at
+    /// `position` in the segment.
     pub(super) fn position_in(&self, segment: Offset, position: Position, bytes: &[u8], offset: Offset) -> usize {
         let index = self.segment(segment).and_then(|segment| segment.index.as_ref());
         let hint = index.map_or(Position::ZERO, |index: &SegmentIndex| Position::new(index.position_before(offset)));
         let mut at = if hint > position { hint.since(position) } else { 0 };
         loop {
-            let batch = BatchHeader::parse(&bytes[at..]).expect("appended bytes are whole batches");
+            let batch = BatchHeader::parse(&bytes[at..]).expect("tail must contain only whole batches");
             if batch.last_offset() >= offset {
                 return at;
             }
@@ -192,19 +192,19 @@ impl State {
         self.segments.get_mut(at)
     }
 
-    /// The segment whose range holds `offset`; the first one for an offset below all.
+    /// Returns the segment that contains `offset`, or the first segment if `offset` is below all of them.
     pub(super) fn segment_at(&self, offset: Offset) -> &Segment {
         let found = self.segments.partition_point(|segment| segment.base <= offset);
         &self.segments[found.saturating_sub(1)]
     }
 
-    /// Base of the segment behind the one that begins at `base`.
+    /// Returns the base offset of the segment after the one at `base`.
     pub(super) fn next_segment(&self, base: Offset) -> Option<Offset> {
         let found = self.segments.partition_point(|segment| segment.base <= base);
         self.segments.get(found).map(|segment| segment.base)
     }
 
-    /// Bytes of a segment that are on disk and belong to whole batches.
+    /// Returns the position up to which a segment's batches have been written to disk.
     pub(super) fn stored_end(&self, base: Offset) -> Position {
         let (segment, position) = self.stored_at;
         match base.cmp(&segment) {
@@ -214,12 +214,12 @@ impl State {
         }
     }
 
-    /// Whether there is no batch: mostly the first segment has some.
+    /// Returns whether the log has no batches. This usually stops at the first segment.
     pub(super) fn is_empty(&self) -> bool {
         self.segments.iter().all(|segment| segment.end == Position::ZERO)
     }
 
-    /// Bytes of all batches.
+    /// Returns the total size of all batches.
     pub(super) fn bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.end.in_file()).sum()
     }

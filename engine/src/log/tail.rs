@@ -1,18 +1,15 @@
-//! The end of a log in memory: batches are copied once into a chunk and stay there while disk, combiner, followers and
-//! consumers read them.
-//!
-//! Path: from `append` to `writer` (block ranges), `lend` (leases) and `reader` (tail reads).
+//! The in-memory tail of a log. Each batch is copied once into a chunk, which the disk writer, the combiner, followers
+//! and consumers then share.
 //! ```text
 //! segment bytes   ... 8192        12288        16384
 //! chunk           |c c c|own own own|own ...    |
-//!                  carried: the last partial block, copied from the chunk before, so that the block can be written again
+//!                  carried: the previous chunk's last partial block, copied so that the block can be rewritten
 //! ```
-//! A chunk starts at a block of the segment. When a batch does not fit, a fresh chunk starts at the last partial block.
-//! An idle log holds no chunk, only that block's bytes.
+//! Chunks start at block boundaries of the segment. When a batch does not fit, a new chunk starts at the last partial
+//! block, which costs an extra copy of up to one block. An idle log keeps only that partial block.
 //!
-//! Invariant (R5): bytes below a chunk's filled mark never change; a chunk that is let go or cut off stays whole for those
-//! who hold leases of it. Invariant: chunks follow one another without a gap, each begins at a batch.
-//! Cost: one copy per batch, up to a block more per fresh chunk.
+//! Filled bytes of a chunk never change, and a released or truncated chunk stays valid while it is leased (R5). Chunks
+//! are contiguous, and each chunk's own data starts at a batch boundary.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,85 +21,85 @@ use sakia_protocol::ids::Offset;
 use crate::log::limits::{TAIL_CHUNK_BYTES_MAX, TAIL_CHUNK_BYTES_MIN, TAIL_CHUNKS_KEPT, TAIL_CHUNKS_UNWRITTEN_MAX};
 use crate::log::segment::Position;
 
-/// A chunk that lasted less makes the next one larger.
+/// If a chunk fills faster than this, the next one is twice as large.
 const FILLED_FAST: Duration = Duration::from_millis(250);
-/// A chunk that lasted longer makes the next one smaller.
+/// If a chunk takes longer than this to fill, the next one is half as large.
 const FILLED_SLOWLY: Duration = Duration::from_secs(2);
 
-/// Why there is no room for a batch now.
+/// The reason that the tail cannot accept a batch at the moment.
 #[derive(Debug, thiserror::Error)]
 pub enum TailFull {
-    /// The shard's memory budget is used up.
+    /// The shard's memory budget is exhausted.
     #[error(transparent)]
     Memory(#[from] ArenaFull),
-    /// Too much waits for the disk.
-    #[error("{0} tail chunks wait to be written")]
+    /// Too many chunks are waiting to be written to disk.
+    #[error("{0} tail chunks are waiting to be written")]
     Unwritten(usize),
 }
 
-/// The end of the log: where the next batch goes.
+/// The location at which the next batch will be appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct End {
-    /// Base offset of the active segment.
+    /// The base offset of the active segment.
     pub(super) segment: Offset,
-    /// Position in it.
+    /// The byte position in the active segment.
     pub(super) position: Position,
-    /// Offset of the next batch.
+    /// The log end offset.
     pub(super) offset: Offset,
 }
 
 struct TailChunk {
     segment: Offset,
-    /// Of the chunk's first byte in the segment; a multiple of the block.
+    /// The block-aligned segment position of the chunk's first byte.
     position: Position,
-    /// Where the chunk's own batches begin.
+    /// The number of leading bytes copied from the previous chunk's partial block.
     carried: usize,
-    /// Offset of its first own batch.
+    /// The base offset of the first batch appended to this chunk.
     first: Offset,
-    /// Offset behind its last batch.
+    /// The offset after the chunk's last batch.
     next: Offset,
-    /// Bytes from the start that are on disk.
+    /// The number of leading bytes that have been written to disk.
     stored: usize,
     begun: Moment,
     writer: ChunkWriter,
 }
 
-/// One write: a range of blocks that covers everything unwritten of one chunk.
+/// One disk write, which covers all unwritten blocks of one chunk.
 pub(super) struct Round {
     pub(super) segment: Offset,
-    /// Position of the blocks in the file.
+    /// The file position of the first block.
     pub(super) position: u64,
-    /// Where the log ends in the segment once they are written.
+    /// The segment position after the last batch in this write.
     pub(super) end: Position,
-    /// The log is stored up to here once they are written.
+    /// The written offset once this write completes.
     pub(super) next: Offset,
     first: Offset,
     filled: usize,
 }
 
-/// Bytes of one chunk in the segment.
+/// A leased view of the batches in one chunk.
 pub(super) struct Held {
     pub(super) segment: Offset,
-    /// Position in the segment of the first byte.
+    /// The segment position of the first byte.
     pub(super) position: Position,
     pub(super) bytes: Bytes,
 }
 
 pub(super) struct Tail {
     chunks: VecDeque<TailChunk>,
-    /// The last partial block while there is no chunk.
+    /// The last partial block, kept only while there are no chunks.
     partial: Vec<u8>,
     chunk_len: usize,
 }
 
 impl Tail {
-    /// A tail without a chunk; `partial` is what the last block of the active segment holds.
+    /// Creates a tail without chunks. `partial` holds the active segment's last partial block.
     pub(super) fn new(partial: Vec<u8>) -> Self {
-        assert!(partial.len() < BLOCK, "a full block is not carried");
+        assert!(partial.len() < BLOCK, "partial block must be shorter than a block");
         Self { chunks: VecDeque::new(), partial, chunk_len: TAIL_CHUNK_BYTES_MIN }
     }
 
-    /// Makes sure that `len` bytes fit behind `end`.
+    /// Ensures that `len` bytes can be appended at `end`, allocating a new chunk if necessary.
     pub(super) fn make_room(&mut self, arena: &Arena, end: End, len: usize, now: Moment) -> Result<(), TailFull> {
         if self.last_of(end.segment).is_some_and(|chunk| chunk.writer.remaining() >= len) {
             return Ok(());
@@ -114,7 +111,7 @@ impl Tail {
         let carried = self.carried(end);
         let needed = (carried.len() + len).next_multiple_of(BLOCK);
         let wished = self.chunks.back().map_or(self.chunk_len, |last| next_chunk_len(self.chunk_len, now - last.begun));
-        // With little memory left a chunk for just this batch is better than a refusal.
+        // Under memory pressure, fall back to the smallest chunk that fits rather than reject the batch.
         let mut writer = arena.chunk(wished.max(needed)).or_else(|_| arena.chunk(needed))?;
         writer.append(&carried).expect("a chunk holds at least a block");
         self.chunk_len = wished;
@@ -132,21 +129,17 @@ impl Tail {
         Ok(())
     }
 
-    /// Copies a batch, given in two parts, behind the end; `make_room` came first.
+    /// Copies a batch's header and body to the end of the tail. The caller must call `reserve` first.
     pub(super) fn append(&mut self, head: &[u8], body: &[u8], end: End, next: Offset) {
-        let chunk = self.chunks.back_mut().expect("room was made");
+        let chunk = self.chunks.back_mut().expect("space was reserved");
         assert_eq!(chunk.segment, end.segment, "the last chunk belongs to the active segment");
-        assert_eq!(
-            chunk.position.advance(chunk.writer.filled()),
-            end.position,
-            "batches follow one another without a gap"
-        );
-        assert!(chunk.next <= end.offset && end.offset < next, "offsets rise");
-        chunk.writer.append_parts(&[head, body]).expect("room was made");
+        assert_eq!(chunk.position.advance(chunk.writer.filled()), end.position, "batches must be contiguous");
+        assert!(chunk.next <= end.offset && end.offset < next, "offsets must increase");
+        chunk.writer.append_parts(&[head, body]).expect("space was reserved");
         chunk.next = next;
     }
 
-    /// The next write, oldest bytes first; `None` if everything is on disk.
+    /// Returns the next write, for the oldest unwritten data, or `None` if everything is on disk.
     pub(super) fn next_round(&self) -> Option<(Round, BlockLease)> {
         let chunk = self.chunks.iter().find(|chunk| chunk.stored < chunk.writer.filled())?;
         let filled = chunk.writer.filled();
@@ -162,14 +155,17 @@ impl Tail {
         Some((round, chunk.writer.blocks(start..filled)))
     }
 
-    /// The round's blocks are on disk.
+    /// Marks a write as completed and releases old chunks that are fully written.
     pub(super) fn complete(&mut self, round: &Round) {
         let chunk = self.chunks.iter_mut().find(|chunk| chunk.first == round.first && chunk.segment == round.segment);
-        let chunk = chunk.expect("a chunk that is being written is not let go");
-        assert!(chunk.stored < round.filled && round.filled <= chunk.writer.filled(), "a write moves forward");
+        let chunk = chunk.expect("chunk must be retained while it is being written");
+        assert!(
+            chunk.stored < round.filled && round.filled <= chunk.writer.filled(),
+            "write must advance the chunk's written length"
+        );
         chunk.stored = round.filled;
         while self.chunks.len() > 1 + TAIL_CHUNKS_KEPT {
-            let front = self.chunks.front().expect("more than one");
+            let front = self.chunks.front().expect("tail has more than one chunk");
             if front.stored < front.writer.filled() {
                 break;
             }
@@ -177,17 +173,17 @@ impl Tail {
         }
     }
 
-    /// The first offset that is in memory.
+    /// Returns the first offset that is in memory.
     pub(super) fn first(&self) -> Option<Offset> {
         self.chunks.front().map(|chunk| chunk.first)
     }
 
-    /// Whether `held` has something for an offset. Cost: no lease.
+    /// Returns whether `view` would find this offset, without creating a lease.
     pub(super) fn holds(&self, offset: Offset) -> bool {
         self.chunk_with(offset).is_some()
     }
 
-    /// All batches of the chunk that holds `offset` or, where that lies in a compaction gap, what follows.
+    /// Leases all batches of the chunk that contains `offset`, or that follows it if `offset` is in a compaction gap.
     pub(super) fn held(&self, offset: Offset) -> Option<Held> {
         let chunk = self.chunk_with(offset)?;
         Some(Held {
@@ -197,17 +193,17 @@ impl Tail {
         })
     }
 
-    /// Lets go of all chunks, keeps the last partial block. Everything is on disk.
+    /// Releases all chunks and keeps only the last partial block. All data must have been written.
     pub(super) fn let_go(&mut self, end: End) {
         if self.chunks.is_empty() {
             return;
         }
-        assert!(self.next_round().is_none(), "unwritten bytes are not let go");
+        assert!(self.next_round().is_none(), "cannot release unwritten chunks");
         let partial = self.carried(end).to_vec();
         *self = Self::new(partial);
     }
 
-    /// Cuts everything off (truncation): what follows continues in a fresh chunk, leases keep the old ones.
+    /// Discards all chunks for a truncation. Later appends use a new chunk, and existing leases stay valid.
     pub(super) fn cut(&mut self, partial: Vec<u8>) {
         *self = Self::new(partial);
     }
@@ -221,7 +217,7 @@ impl Tail {
         self.chunks.back().filter(|chunk| chunk.segment == segment)
     }
 
-    /// The bytes of the last block before `end`.
+    /// Returns the contents of the partial block that precedes `end`.
     fn carried(&self, end: End) -> Bytes {
         let len = end.position.in_block();
         match self.last_of(end.segment) {
@@ -229,17 +225,17 @@ impl Tail {
                 let filled = chunk.writer.filled();
                 chunk.writer.lease(filled - len..filled)
             }
-            // The block that was kept belongs to the segment before.
+            // At a block boundary nothing is carried. Any saved partial block belongs to the previous segment.
             None if len == 0 => Bytes::new(),
             None => {
-                assert_eq!(self.partial.len(), len, "the partial block reaches to the end of the log");
+                assert_eq!(self.partial.len(), len, "partial block must end at the end of the log");
                 Bytes::copy_from_slice(&self.partial)
             }
         }
     }
 }
 
-/// Larger for a log that fills its chunks fast, smaller for a slow one.
+/// Adapts the chunk size to how quickly the previous chunk filled.
 fn next_chunk_len(last: usize, lasted: Duration) -> usize {
     if lasted < FILLED_FAST {
         (last * 2).min(TAIL_CHUNK_BYTES_MAX)
@@ -255,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_follow_the_rate_between_their_bounds() {
+    fn chunk_size_adapts_to_append_rate_within_limits() {
         let fast = |last| next_chunk_len(last, Duration::from_millis(10));
         let slow = |last| next_chunk_len(last, Duration::from_secs(3));
         assert_eq!(fast(TAIL_CHUNK_BYTES_MIN), 2 * TAIL_CHUNK_BYTES_MIN);

@@ -1,10 +1,11 @@
-//! What keeps a log in order beside its path: rolling, settling, syncing, deleting, closing.
+//! Log maintenance: time-based rolls, segment finalization, flushing, retention and shutdown.
 //!
-//! Path: called by the owner now and then, and in the background after a roll. Nothing here stands between an append and its answer.
-//! Settling a segment: sync, index files, producer snapshot, epoch file; then the recovery point moves to the segment's end.
-//! Invariant: everything below the recovery point is on stable storage together with the state files that a recovery
-//! from there needs. Invariant: before a segment is deleted, the file of the one behind it stands.
-//! Dropped midway, a call leaves files that the next call or the next start writes again.
+//! These operations run periodically or in the background after a roll, off the produce path. Finalizing a segment
+//! syncs it, writes its indexes, producer snapshot and epoch checkpoint, and advances the recovery point to its end.
+//!
+//! Everything below the recovery point is durable, including the state files needed to recover from there. A segment is
+//! deleted only after the next segment's file is durable. If a call is cancelled, the next call or the next startup
+//! rewrites the affected files.
 
 use std::io;
 use std::path::Path;
@@ -24,18 +25,18 @@ use crate::log::state::State;
 use crate::log::{Health, Log, LogError, LogSettings, Older};
 
 impl Log {
-    /// Rolls the active segment if its first record is older than `segment.ms` or it is open beyond `open_max`, also when nothing is appended.
+    /// Rolls the active segment if it has exceeded `segment.ms` or `segment_open_max`, even if the log is idle.
     ///
     /// # Errors
-    /// `Closed`; `Offline`.
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn roll_if_due(&self, now_ms: i64) -> Result<(), LogError> {
         let LogSettings { roll, open_max, .. } = self.0.settings.get();
         self.roll_if(now_ms, |active| active.is_old(roll, now_ms) || active.is_open_beyond(open_max, now_ms)).await
     }
 
-    /// Rolls the active segment, and finishes it: no write may follow for long that would.
+    /// Rolls the active segment if `is_due` holds, and trims it immediately because no further write may come to do so.
     async fn roll_if(&self, now_ms: i64, is_due: impl FnOnce(&Segment) -> bool) -> Result<(), LogError> {
-        // Whoever closes the log syncs the segment that is active then, and writes down how it ends.
+        // Do not roll a closed log, because `close` has already chosen the active segment to sync and checkpoint.
         self.check_open()?;
         {
             let mut state = self.0.state.borrow_mut();
@@ -49,7 +50,8 @@ impl Log {
         self.finish_rolled(self.appended()).await
     }
 
-    /// Forgets producers that are older than `producer.id.expiration.ms` and wrote nothing since the last look. Kafka looks every ten minutes.
+    /// Removes producers that have exceeded `producer.id.expiration.ms` and have not appended since the previous check.
+    /// Kafka runs this check every ten minutes.
     pub fn expire_producers(&self, now_ms: i64) {
         let mut state = self.0.state.borrow_mut();
         let end = state.appended;
@@ -57,8 +59,8 @@ impl Log {
         state.producers.expire(now_ms, PRODUCER_EXPIRY_MS, recent);
     }
 
-    /// Lets go of memory and file of a log that nothing was appended to for `idle`; keeps the last partial block. Returns whether
-    /// the log holds no chunk now.
+    /// Releases the tail chunks, files and cached indexes of a log that has had no appends for `idle`. Returns whether
+    /// the log now holds no chunks.
     pub fn release_if_idle(&self, idle: Duration) -> bool {
         let mut state = self.0.state.borrow_mut();
         if state.stored < state.appended || state.cutting || now() - state.last_append < idle {
@@ -76,10 +78,10 @@ impl Log {
         true
     }
 
-    /// Everything appended so far survives a power loss when this returns, with the recovery point behind it.
+    /// Makes everything appended so far durable and returns the new recovery point.
     ///
     /// # Errors
-    /// `Closed`; `Offline`.
+    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn flush(&self) -> Result<Offset, LogError> {
         let _upkeep = self.0.upkeep.take().await;
         self.check_open()?;
@@ -87,12 +89,12 @@ impl Log {
             let state = self.0.state.borrow();
             (state.appended, state.active().end, state.active().base, snapshot::encode(&state.producers))
         };
-        // If the segment is rolled meanwhile, it is synced once it is whole.
+        // If the segment is rolled concurrently, write all of it before syncing it.
         while self.stored() < self.0.state.borrow().next_segment(base).unwrap_or(target) {
             self.write_round().await?;
         }
         {
-            // A segment may be rolled with nothing written behind it: it is not cut yet, and would be passed over.
+            // A segment rolled without a later write is not trimmed yet, and finalization would skip it.
             let _pen = self.0.pen.take().await;
             self.finish_rolled(target).await?;
         }
@@ -101,7 +103,7 @@ impl Log {
         if still_active && self.recovery_point() < target {
             let file = self.writable(base).await?;
             self.sync_file(&file, base).await?;
-            // It may have been rolled meanwhile.
+            // The segment may have grown or been rolled during the sync, so persist only the synced part of its index.
             let mut index = self.unsettled_index(base);
             index.cut(position.get());
             self.written(write_index(&self.0.folder, base, &index).await)?;
@@ -110,10 +112,10 @@ impl Log {
         Ok(self.recovery_point())
     }
 
-    /// Flushes if `flush.ms` has passed since the last sync and something is stored but not synced.
+    /// Flushes the log if it has unsynced data and `flush.ms` has passed since the last sync.
     ///
     /// # Errors
-    /// As `flush`.
+    /// Returns the same errors as [`Log::flush`].
     pub async fn flush_if_due(&self) -> Result<(), LogError> {
         let due = {
             let state = self.0.state.borrow();
@@ -126,43 +128,48 @@ impl Log {
         Ok(())
     }
 
-    /// Moves the start of the log to `to`, which is stored (DeleteRecords, or the leader's log start). Segments go at the next
-    /// `apply_retention`.
+    /// Advances the log start offset, for DeleteRecords or to follow the leader. `to` must not exceed the written
+    /// offset. Segments are deleted by the next `apply_retention`.
     pub fn advance_start(&self, to: Offset) {
         let mut state = self.0.state.borrow_mut();
-        assert!(to <= state.stored, "the log start does not pass the stored end");
+        assert!(to <= state.stored, "log start offset must not exceed the written offset");
         if to > state.start {
             state.start = to;
         }
     }
 
-    /// Deletes the oldest segments as retention says, none that holds a record at or above `below`: the high watermark, or what the slow
-    /// store lacks. Returns the start of the log.
+    /// Deletes segments that have exceeded the retention limits and returns the log start offset.
+    ///
+    /// Segments with records at or above `below` are kept. The caller passes the high watermark, or the first offset
+    /// that is not yet in tiered storage.
     ///
     /// # Errors
-    /// `Closed`; `Offline`; `Unreadable`: an index that decides about an age cannot be read.
+    /// [`LogError::Unreadable`] if an index that is needed for a segment's age cannot be read. [`LogError::Closed`] or
+    /// [`LogError::Offline`] if the log is closed or offline.
     pub async fn apply_retention(&self, now_ms: i64, below: Offset) -> Result<Offset, LogError> {
-        // `below` is right for these.
+        // Capture the configuration for which the caller computed `below`, before any await.
         let settings = self.0.settings.get();
         let _upkeep = self.0.upkeep.take().await;
         self.check_open()?;
         if self.lacks_older() && self.0.settings.get().older == Older::InTier {
-            // The log would go on starting where it does, and lack what leaves the disk as well.
+            // Deleting now would not advance the log start offset, and would only add to the records that need
+            // backfill.
             return Ok(self.start());
         }
         let LogSettings { retention, deletes_copied_only, .. } = self.0.settings.get();
         if deletes_copied_only {
-            // Only closed segments are copied: without this the last records of a log that rests would stay for ever.
+            // Only closed segments are uploaded, so an idle log must roll or its last records would never be deleted.
             self.roll_if(now_ms, |active| active.is_older_than(retention.age, now_ms)).await?;
         }
         let decided = self.decide_retention(now_ms, below.min(self.stored())).await?;
         if let Some(timestamp_ms) = decided.future {
             let (topic, partition) = (&self.0.topic, self.0.key.partition);
-            tracing::warn!(%topic, %partition, timestamp_ms, "a timestamp from the future keeps the oldest segment from ageing");
+            tracing::warn!(%topic, %partition, timestamp_ms, "a future timestamp is blocking time-based retention of the oldest segment");
         }
         let mut segments = decided.segments;
         if self.0.settings.get().older == Older::InTier {
-            // Epochs and producers of the last ones are not written down yet, and nothing else here would tell them again.
+            // Delete only finalized segments. The epochs and producer state of the others are not persisted and could
+            // not be rebuilt.
             let state = self.0.state.borrow();
             segments =
                 state.segments.iter().take(segments).take_while(|segment| segment.stage == Stage::Settled).count();
@@ -185,7 +192,7 @@ impl Log {
                 let unknown = stops_at.filter(|segment| !segment.max_timestamp_known && settings.age.is_some());
                 (decided, unknown.map(|segment| segment.base))
             };
-            // Only the segment at which the decision stops has to be known.
+            // Load the timestamp only for the segment at which the decision stopped.
             match unknown {
                 Some(base) => self.max_timestamp_of(base).await?,
                 None => return Ok(decided),
@@ -207,18 +214,20 @@ impl Log {
         };
         self.ensure_on_disk(next).await?;
         if self.0.settings.get() != settings {
-            // They may have to be copied to the slow store first, the one that was just rolled as well: the next retention decides.
+            // The configuration changed, so these segments may now need to be uploaded first. Leave them to the next
+            // retention check.
             return self.finish_rolled(next).await;
         }
         let gone: Vec<Offset> = {
             let mut state = self.0.state.borrow_mut();
-            assert!(next <= state.stored, "only stored segments are deleted");
+            assert!(next <= state.stored, "only fully written segments may be deleted");
             state.recovery_point = state.recovery_point.max(next);
             state.synced = state.synced.max(next);
             match settings.older {
                 Older::Gone => {
                     state.start = state.start.max(next);
-                    // Not up to the log start: that may be forgotten by a crash, while these segments are gone for good.
+                    // Keep epochs from the first remaining segment on, because a crash can roll back the log start
+                    // offset to there.
                     state.epochs.cut_start(next);
                 }
                 Older::InTier => {
@@ -230,19 +239,21 @@ impl Log {
             state.segments.drain(..count).map(|segment| segment.base).collect()
         };
         for base in gone {
-            tracing::info!(topic = %self.0.topic, partition = %self.0.key.partition, %base, "segment deleted");
+            tracing::info!(topic = %self.0.topic, partition = %self.0.key.partition, %base, "deleted segment");
             self.written(remove_segment(&self.0.folder, base).await)?;
-            // One by one, oldest first: a power loss that undid some of several removals would leave a hole.
+            // Sync after each deletion, oldest first. Otherwise a power loss could undo only some of them and leave a
+            // gap.
             self.sync_folder().await?;
         }
         Ok(())
     }
 
-    /// Clean stop: writes and syncs everything, cuts the last file to its real length and leaves all state files. Every later
-    /// call but the questions fails with `Closed`.
+    /// Closes the log cleanly: writes and syncs all data, trims the active segment and writes the state files.
+    ///
+    /// Afterwards, every operation except the accessors fails with [`LogError::Closed`].
     ///
     /// # Errors
-    /// `Offline`: the stop was not clean.
+    /// [`LogError::Offline`] if the log is offline or the disk fails. The shutdown is then unclean.
     pub async fn close(&self) -> Result<(), LogError> {
         let _upkeep = self.0.upkeep.take().await;
         self.check_open()?;
@@ -264,11 +275,13 @@ impl Log {
         };
         if end > Position::ZERO {
             let file = self.writable(base).await?;
-            file.truncate(end.in_file()).await.map_err(|error| self.fail("cut", &self.segment_path(base), &error))?;
+            file.truncate(end.in_file())
+                .await
+                .map_err(|error| self.fail("truncation", &self.segment_path(base), &error))?;
             self.sync_file(&file, base).await?;
             self.written(write_index(&self.0.folder, base, &self.unsettled_index(base)).await)?;
         }
-        // A log that never held anything has no epochs, no producers and nothing to recover.
+        // A log that has never had records needs no state files.
         if target > Offset::ZERO {
             let producers = snapshot::encode(&self.0.state.borrow().producers);
             self.write_state_files(target, producers).await?;
@@ -280,7 +293,7 @@ impl Log {
         Ok(())
     }
 
-    /// Settles what was cut, in the background. Others get their turn after each segment.
+    /// Finalizes all trimmed segments in the background, releasing the maintenance lock after each one.
     pub(super) async fn settle_cut_segments(&self) -> Result<(), LogError> {
         loop {
             let _upkeep = self.0.upkeep.take().await;
@@ -290,13 +303,13 @@ impl Log {
         }
     }
 
-    /// Settles all segments that begin below `below` and are cut. The upkeep turn is held.
+    /// Finalizes all trimmed segments that start below `below`. The caller must hold the maintenance lock.
     async fn settle_cut_below(&self, below: Offset) -> Result<(), LogError> {
         while self.settle_next(below).await? {}
         Ok(())
     }
 
-    /// Settles the oldest cut segment that begins below `below`; returns whether there was one.
+    /// Finalizes the oldest trimmed segment that starts below `below`, and returns whether there was one.
     async fn settle_next(&self, below: Offset) -> Result<bool, LogError> {
         let cut = {
             let state = self.0.state.borrow();
@@ -310,7 +323,7 @@ impl Log {
             cut.map(|(base, producers)| (base, producers, state.next_segment(base)))
         };
         let Some((base, producers, next)) = cut else { return Ok(false) };
-        self.settle(base, next.expect("a cut segment is not the active one"), producers).await?;
+        self.settle(base, next.expect("a trimmed segment is never the active one"), producers).await?;
         Ok(true)
     }
 
@@ -329,11 +342,11 @@ impl Log {
     fn unsettled_index(&self, base: Offset) -> SegmentIndex {
         let state = self.0.state.borrow();
         let index = state.segment(base).and_then(|segment| segment.index.clone());
-        index.expect("a segment keeps its index until it is settled")
+        index.expect("a segment keeps its index until it is finalized")
     }
 
-    /// Producer snapshot and epoch file that belong to a recovery from `end`; then that is the recovery point. Everything below
-    /// was synced.
+    /// Writes the producer snapshot and epoch checkpoint for `end`, then advances the recovery point to it. All data
+    /// below `end` must already be synced.
     async fn write_state_files(&self, end: Offset, producers: Vec<u8>) -> Result<(), LogError> {
         let folder = &self.0.folder;
         self.written(fs::replace_file(&FileKind::Snapshot.path(folder, end), producers).await)?;
@@ -342,13 +355,14 @@ impl Log {
         self.synced(end);
         {
             let mut state = self.0.state.borrow_mut();
-            assert!(end <= state.stored, "only stored bytes are synced");
+            assert!(end <= state.stored, "recovery point must not exceed the written offset");
             state.recovery_point = state.recovery_point.max(end);
         }
         self.remove_old_snapshots(end).await
     }
 
-    /// Keeps the snapshots that belong to a segment (tiering takes them along) and the newest ones at or below `end`.
+    /// Deletes old producer snapshots. Keeps the newest ones at or below `end`, and those at segment boundaries, which
+    /// tiered storage uploads.
     async fn remove_old_snapshots(&self, end: Offset) -> Result<(), LogError> {
         let listed = self.written(list_snapshots(&self.0.folder).await)?;
         let below: Vec<Offset> = listed.into_iter().filter(|offset| *offset <= end).collect();
@@ -368,20 +382,21 @@ impl Log {
             micros.record_time(now() - begun);
         }
         match &*self.0.health.borrow() {
-            // The system tells of a failure once: to whoever syncs beside, or again, all seems well, and the bytes are gone.
+            // The kernel reports a writeback error only once, so a concurrent or later sync can succeed although data
+            // was lost.
             Health::Offline(cause) => Err(LogError::Offline(cause.clone())),
             Health::Open | Health::Closed => Ok(()),
         }
     }
 
-    /// A write of a state file, or a removal, that failed takes the log offline like any other (R6).
+    /// Takes the log offline if writing a state file or deleting a file failed, as for any other write (R6).
     pub(super) fn written<T>(&self, result: io::Result<T>) -> Result<T, LogError> {
         result.map_err(|error| self.fail("write of a state file", &self.0.folder, &error))
     }
 }
 
-/// What retention needs to know; a timestamp that is not known yet counts as none. When a segment was rolled matters only where it goes once
-/// it was copied.
+/// Summarizes the segments for retention. A timestamp that has not been loaded counts as absent. Roll times are
+/// included only if segments are uploaded before deletion.
 fn facts(state: &State, deletes_copied_only: bool) -> Vec<SegmentFacts> {
     let nexts = state.segments.iter().skip(1);
     let nexts = nexts.map(|next| (next.base, deletes_copied_only.then_some(next.begun_ms)));
@@ -395,7 +410,7 @@ fn facts(state: &State, deletes_copied_only: bool) -> Vec<SegmentFacts> {
     facts.collect()
 }
 
-/// Removes all files of one segment, with the producer snapshot of its start; those that are not there do not matter.
+/// Deletes a segment, its indexes and the producer snapshot at its base offset. Missing files are ignored.
 pub(super) async fn remove_segment(folder: &Path, base: Offset) -> io::Result<()> {
     let beside = [FileKind::OffsetIndex, FileKind::TimeIndex, FileKind::TransactionIndex, FileKind::Snapshot];
     for kind in [FileKind::Log].into_iter().chain(beside) {
@@ -411,7 +426,7 @@ pub(super) async fn remove_if_there(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The offsets of the producer snapshots in a folder, rising.
+/// Lists the offsets of the producer snapshots in a directory, in ascending order.
 pub(super) async fn list_snapshots(folder: &Path) -> io::Result<Vec<Offset>> {
     let entries = fs::list_dir(folder).await?;
     let parsed = entries.iter().filter_map(|entry| FileKind::parse(&entry.name));

@@ -1,31 +1,31 @@
-//! Steps over whole batches by their headers alone, each in the two parts that an append takes.
+//! Iterates over batches by header, splitting each into the header and body that an append takes.
 //!
-//! Pure. For bytes of this log, or bytes whose checksums were verified before.
+//! Checksums are not verified, so the input must come from this log or have been verified already.
 
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
 
-/// The batches at the start of some bytes.
+/// An iterator over the complete batches at the start of a buffer.
 pub(super) struct Walk<'a> {
     bytes: &'a [u8],
     position: usize,
 }
 
-/// One of them.
+/// A batch yielded by the iterator.
 pub(super) struct Step<'a> {
     pub(super) header: BatchHeader,
-    /// Where it begins in the bytes.
+    /// The position of the batch in the buffer.
     pub(super) position: usize,
     pub(super) head: &'a [u8; HEADER_LEN],
     pub(super) body: &'a [u8],
 }
 
-/// Walks until the bytes end or no whole batch follows.
+/// Iterates over `bytes` until the end or the first incomplete batch.
 pub(super) fn walk(bytes: &[u8]) -> Walk<'_> {
     Walk { bytes, position: 0 }
 }
 
 impl Walk<'_> {
-    /// Bytes of whole batches so far.
+    /// Returns the number of bytes consumed so far.
     pub(super) fn position(&self) -> usize {
         self.position
     }

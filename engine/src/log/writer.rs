@@ -1,11 +1,11 @@
-//! Putting the tail on disk: one write at a time, each covers everything that is unwritten of one chunk.
+//! Writes the tail to disk. Each write covers all unwritten data of one chunk.
 //!
-//! Path: batches that arrive while a write is in flight go together in the next one; when a write is done, `stored` moves and
-//! the answers that wait for it can go. A rolled segment is cut to its real length when its last byte is written, and
-//! then settled in the background.
-//! Invariant: at most one write of this log is in flight, so two writes of the same block never race; a block is written again
-//! only with the same bytes below the old end (R5).
-//! A dropped `write_next` leaves a write that nobody knows the end of; the log is then offline.
+//! Batches that arrive during a write are grouped into the next one. A completed write advances the written offset,
+//! which releases waiting responses. A rolled segment is trimmed after its last write and finalized in the background.
+//!
+//! At most one write per log is in flight, so writes to the same block never race. Rewriting a block never changes the
+//! bytes already written (R5). Cancelling `write_next` during a write takes the log offline, because the outcome is
+//! unknown.
 
 use std::cell::Cell;
 use std::io;
@@ -18,11 +18,12 @@ use crate::log::tail::Round;
 use crate::log::{Health, Log, LogError};
 
 impl Log {
-    /// Waits until something is unwritten, writes one round of it and returns the new stored end; also when somebody else (a
-    /// flush) wrote it. Called in a loop by the one writer task of the partition.
+    /// Waits for unwritten data, performs one write and returns the new written offset. It also returns if a flush
+    /// advanced the written offset. The partition's single writer task calls this in a loop.
     ///
     /// # Errors
-    /// `Closed`: the log was closed, the task ends. `Offline` (R6): the write or sync failed, and so does all that follows.
+    /// [`LogError::Closed`] if the log was closed, which ends the task. [`LogError::Offline`] if a write or sync failed
+    /// (R6).
     pub async fn write_next(&self) -> Result<Offset, LogError> {
         loop {
             let seen = self.0.appended.rings();
@@ -35,14 +36,14 @@ impl Log {
         }
     }
 
-    /// The stored end, if it moved since this was last asked.
+    /// Returns the written offset if it has changed since the previous call.
     fn untold(&self) -> Option<Offset> {
         let mut state = self.0.state.borrow_mut();
         let stored = state.stored;
         (std::mem::replace(&mut state.told, stored) != stored).then_some(stored)
     }
 
-    /// Writes one round if there is something to write.
+    /// Performs one write if there is unwritten data.
     pub(super) async fn write_round(&self) -> Result<Option<Offset>, LogError> {
         if self.stored() == self.appended() {
             return Ok(None);
@@ -68,7 +69,7 @@ impl Log {
             self.synced(next);
         }
         self.complete(&round);
-        // A segment that was rolled meanwhile and is now whole is cut at once, not at the next write.
+        // If this write completed a rolled segment, trim it now instead of at the next write.
         self.finish_rolled(round.next).await?;
         Ok(Some(next))
     }
@@ -76,21 +77,25 @@ impl Log {
     fn complete(&self, round: &Round) {
         let mut state = self.0.state.borrow_mut();
         state.tail.complete(round);
-        assert!(state.stored <= round.next && round.next <= state.appended, "stored follows appended");
+        assert!(
+            state.stored <= round.next && round.next <= state.appended,
+            "written offset must advance and not exceed the log end offset"
+        );
         state.stored = round.next;
         state.stored_at = (round.segment, round.end);
         drop(state);
         self.0.appended.ring();
     }
 
-    /// `flush.messages`: stored records that are not synced stay below it.
+    /// Returns whether writing up to `next` reaches the `flush.messages` limit of unsynced records.
     fn must_sync_before(&self, next: Offset) -> bool {
         let Some(messages) = self.0.settings.get().flush_messages else { return false };
         let unsynced = next.since(self.0.state.borrow().synced).map_or(0, |delta| delta.get());
         u64::try_from(unsynced).is_ok_and(|unsynced| unsynced >= messages)
     }
 
-    /// Before the first sync of a segment counts: the segments before it, which may be settled later, and its name. The pen is held.
+    /// Syncs earlier unfinalized segments and the directory, which a segment's first sync needs in order to be durable.
+    /// The caller must hold the write lock.
     async fn sync_what_precedes(&self, segment: Offset) -> Result<(), LogError> {
         let unsynced: Vec<Offset> = {
             let state = self.0.state.borrow();
@@ -107,12 +112,14 @@ impl Log {
         self.sync_folder().await
     }
 
-    /// Cuts rolled segments below `below` whose bytes are all written to their real length, and has them settled. The pen is held.
+    /// Trims the fully written, rolled segments that start below `below`, and schedules their finalization. The caller
+    /// must hold the write lock.
     pub(super) async fn finish_rolled(&self, below: Offset) -> Result<(), LogError> {
         loop {
             let next = {
                 let state = self.0.state.borrow();
-                // From the end, where they lie before the active one: each write looks here, and a log may have thousands of segments.
+                // Search backwards from the active segment, because this runs on every write and a log can have
+                // thousands of segments.
                 let closed = state.segments.iter().rev().skip(1);
                 let rolled = closed.take_while(|segment| matches!(segment.stage, Stage::Rolled(_))).last();
                 rolled.filter(|segment| segment.base < below).map(|segment| (segment.base, segment.end))
@@ -122,7 +129,9 @@ impl Log {
                 return Ok(());
             }
             let file = self.writable(base).await?;
-            file.truncate(end.in_file()).await.map_err(|error| self.fail("cut", &self.segment_path(base), &error))?;
+            file.truncate(end.in_file())
+                .await
+                .map_err(|error| self.fail("truncation", &self.segment_path(base), &error))?;
             if let Some(segment) = self.0.state.borrow_mut().segment_mut(base)
                 && let Stage::Rolled(at_roll) = segment.stage.clone()
             {
@@ -138,14 +147,14 @@ impl Log {
         }
         let log = self.clone();
         spawn(Class::Background, async move {
-            // A failure has been said aloud and has taken the log offline.
+            // A failure has already been logged and has taken the log offline.
             let _ = log.settle_cut_segments().await;
             log.0.settling.set(false);
         })
         .detach();
     }
 
-    /// The file of a segment for writing; creates it at the first write.
+    /// Returns a segment's file for writing, creating it on the first write.
     pub(super) async fn writable(&self, base: Offset) -> Result<File, LogError> {
         let open = self.0.state.borrow().segment(base).and_then(|segment| segment.file.clone());
         if let Some(file) = open {
@@ -155,17 +164,17 @@ impl Log {
         let opened = File::open(&path, OpenOptions { create: true, direct: true, write: true }).await;
         let opened = opened.map_err(|error| self.fail("open", &path, &error))?;
         let mut state = self.0.state.borrow_mut();
-        let segment = state.segment_mut(base).expect("a segment with unwritten bytes is not removed");
+        let segment = state.segment_mut(base).expect("a segment with unwritten data must not be removed");
         Ok(segment.file.get_or_insert(opened).clone())
     }
 
-    /// Makes sure that the file of a segment stands, also over a power loss: what lies before it may then go.
+    /// Creates a segment's file and makes its directory entry durable, so that earlier segments can be deleted safely.
     pub(super) async fn ensure_on_disk(&self, base: Offset) -> Result<(), LogError> {
         self.writable(base).await?;
         self.sync_folder().await
     }
 
-    /// Everything below `end` was synced just now.
+    /// Records that everything below `end` has just been synced.
     pub(super) fn synced(&self, end: Offset) {
         let mut state = self.0.state.borrow_mut();
         state.synced = state.synced.max(end);
@@ -178,7 +187,7 @@ impl Log {
     }
 }
 
-/// Notices a write that was dropped midway.
+/// Takes the log offline if a write is cancelled before it completes.
 struct Watch<'a> {
     log: &'a Log,
     done: Cell<bool>,
@@ -187,7 +196,7 @@ struct Watch<'a> {
 impl Drop for Watch<'_> {
     fn drop(&mut self) {
         if !self.done.get() {
-            let cause = "a write was abandoned".to_owned();
+            let cause = "a write was cancelled".to_owned();
             *self.log.0.health.borrow_mut() = Health::Offline(cause);
         }
     }

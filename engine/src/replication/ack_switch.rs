@@ -1,9 +1,11 @@
-//! A switch of `remote.wal.ack` while a partition is led: others confirm acks=all from some record on.
+//! Switches `remote.wal.ack` on a live leader, which changes whether replicas or the bucket back acks=all (R19).
 //!
-//! Pure. Path: the setting changes → the leader acknowledges what both sides have ([`AckRule::Both`]) → the other side has everything
-//! that was acknowledged before → that is proposed, with the present ISR → the partition's next record, or a refusal.
-//! Rule: R19. Invariant: whoever is to confirm has everything when that is proposed, and all that is acknowledged until the outcome is
-//! known. Whether the controller has switched shows in the partition's record alone. Before that is proposed a late bucket is left out.
+//! This module performs no I/O. After the config changes, the leader acknowledges only records that are both replicated
+//! and uploaded ([`AckRule::Both`]). Once the new mode covers every acknowledged record, the leader proposes the switch
+//! together with the current ISR. The outcome is either a rejection or a new partition record.
+//!
+//! The new mode must cover every acknowledged record from the proposal until its outcome is known. Only the partition
+//! record shows whether the switch was committed. Before the proposal, the leader may stop waiting for a slow bucket.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,34 +16,35 @@ use sakia_protocol::ids::Offset;
 
 use super::leader::{IsrProposal, LeaderState, Proposed};
 
-/// What must have a record before acks=all is answered.
+/// Where a record must be written before an acks=all request is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AckRule {
-    /// Every replica in sync.
+    /// On every in-sync replica.
     Replicas,
-    /// These and the bucket.
+    /// On every in-sync replica and in the bucket.
     Both {
-        /// Everything below stands there.
+        /// The offset below which all records are in the bucket.
         in_bucket: Offset,
     },
-    /// The bucket. Rule: R18.
+    /// In the bucket only (R18).
     Objects {
-        /// Everything below stands there.
+        /// The offset below which all records are in the bucket.
         in_bucket: Offset,
     },
 }
 
-/// A switch as it is proposed.
+/// A proposed change of the ack mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AckSwitch {
-    /// Who is to confirm.
+    /// The new ack mode.
     pub to: WalAck,
-    /// First offset of the log.
+    /// The leader's log start offset.
     pub log_start: Offset,
 }
 
 impl AckRule {
-    /// How far the bucket is, where it is asked.
+    /// Returns the offset below which all records are in the bucket, or `None` if this rule does not wait for the
+    /// bucket.
     #[must_use]
     pub fn in_bucket(self) -> Option<Offset> {
         match self {
@@ -50,7 +53,7 @@ impl AckRule {
         }
     }
 
-    /// Who is asked, for people.
+    /// Describes what this rule waits for, for log and error messages.
     #[must_use]
     pub fn asked(self) -> &'static str {
         match self {
@@ -60,7 +63,7 @@ impl AckRule {
         }
     }
 
-    /// Whether replicas in sync are waited for.
+    /// Returns whether acknowledgements wait for the in-sync replicas.
     #[must_use]
     pub fn asks_replicas(self) -> bool {
         !matches!(self, Self::Objects { .. })
@@ -68,36 +71,36 @@ impl AckRule {
 
     pub(super) fn reached(self, end: Offset) -> Self {
         match self {
-            Self::Replicas => panic!("nobody asked how far the bucket is"),
+            Self::Replicas => panic!("this ack rule does not track the uploaded offset"),
             Self::Both { .. } => Self::Both { in_bucket: end },
             Self::Objects { .. } => Self::Objects { in_bucket: end },
         }
     }
 }
 
-/// What a run beside replicas has to reach, and until when. Only then acks=all waits for it too: a bucket that is slow or gone costs those
-/// nothing whose records replicas hold.
+/// The offset that uploads must reach, and by when, before acks=all starts to wait for the bucket as well as for
+/// replicas. This keeps a slow or unavailable bucket from delaying records that are already replicated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Goal {
-    /// Everything below has to stand in the bucket.
+    /// The offset below which all records must be in the bucket.
     pub end: Offset,
-    /// In time.
+    /// The deadline, as time since broker start.
     pub until: Duration,
 }
 
-/// How far a run is on its way to its goal.
+/// The progress of uploads towards an [`UploadTarget`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Progressed {
-    /// It keeps up with the log.
+    /// Uploads have caught up with the log.
     Level,
-    /// There is time left.
+    /// The target has not been reached, but the deadline has not passed.
     NotYet,
-    /// It needs another goal.
+    /// The deadline has passed, so a new target is needed.
     TooLate,
 }
 
 impl Goal {
-    /// Looks at what the run lacks of the log.
+    /// Compares the range of offsets that are not yet uploaded with this target.
     #[must_use]
     pub fn look(self, lacks: &Range<Offset>, now: Duration) -> Progressed {
         match (lacks.start >= self.end, now <= self.until) {
@@ -110,31 +113,34 @@ impl Goal {
 }
 
 impl LeaderState {
-    /// Whether a late bucket may be left out: replicas confirm, as the partition's record says, and no switch was proposed of which nobody
-    /// knows whether it was taken. After it the bucket alone has to hold what is acknowledged.
+    /// Returns whether the leader may stop waiting for a slow bucket.
+    ///
+    /// This requires that the committed mode is `replica` and that no switch is pending. A pending switch may already
+    /// be committed, in which case the bucket must hold every acknowledged record.
     #[must_use]
     pub fn may_ask_replicas_alone(&self, confirms: WalAck) -> bool {
         let is_switching = self.pending.iter().any(|pending| matches!(pending.proposed, Proposed::Ack(_)));
         confirms == WalAck::Replica && !is_switching
     }
 
-    /// Proposes a switch when it is due; the bucket holds the log from `run_start` on.
+    /// Proposes the switch if the new mode covers all committed records. The second argument is the first offset that
+    /// the WAL epoch holds in the bucket.
     pub fn switch_ack(&mut self, switch: AckSwitch, run_start: Offset, now: Duration) -> Option<IsrProposal> {
         if self.planned.is_some() || self.is_isr_pending() {
             return None;
         }
         let committed = self.high_watermark();
         let is_due = match (switch.to, self.ack_rule()) {
-            // The setting has not reached this leader yet.
+            // The config change has not reached this leader yet.
             (_, AckRule::Objects { .. }) => false,
             (WalAck::Object, _) if is_planted(Planted::SwitchedUncovered) => true,
             (WalAck::Object, AckRule::Both { in_bucket }) => run_start <= switch.log_start && in_bucket >= committed,
-            // The bucket does not have the log yet.
+            // The log has not been uploaded yet.
             (WalAck::Object, AckRule::Replicas) => false,
             (WalAck::Replica, AckRule::Both { .. }) => {
                 self.has_enough_replicas() && self.held_by_replicas(now).is_some_and(|end| end >= committed)
             }
-            // It was not asked, and is not to be.
+            // Acknowledgements already depend on replicas alone.
             (WalAck::Replica, AckRule::Replicas) => true,
         };
         if !is_due {

@@ -1,22 +1,25 @@
-//! A breaker per bucket: after failures in a row it refuses at once, and lets single probes through to find the way back.
+//! A per-bucket circuit breaker. It opens after consecutive failures, and then admits single probe requests to detect
+//! recovery.
 //!
-//! Pure. Path: before a GET or PUT [`Breaker::admit`], after it [`Breaker::succeeded`] or [`Breaker::failed`].
-//! Invariant: while it is not closed at most one probe is under way; it is open for at most
-//! [`super::limits::BREAKER_OPEN_MAX`] between two probes, so an outage never outlives itself by more.
+//! This module performs no I/O. Call [`CircuitBreaker::admit`] before each GET or PUT, and
+//! [`CircuitBreaker::succeeded`] or [`CircuitBreaker::failed`] after it.
+//!
+//! At most one probe is in flight. Probes are at most [`super::limits::BREAKER_OPEN_MAX`] apart, which bounds the time
+//! to detect the end of an outage.
 
 use std::time::Duration;
 
 use super::limits::{BREAKER_FAILURES, BREAKER_OPEN_MAX, BREAKER_OPEN_MIN};
 
-/// Whether a request may be sent.
+/// The breaker's decision about a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum Admission {
-    /// Send it.
+    /// The breaker is closed, so the request may be sent.
     Go,
-    /// Send it; its outcome decides whether the breaker closes.
+    /// The request may be sent as a probe. Its outcome decides whether the breaker closes.
     Probe,
-    /// Do not send it: the next probe is due then, or under way (`None`).
+    /// The request must not be sent. `until` is the time of the next probe, or `None` if a probe is in flight.
     Refused { until: Option<Duration> },
 }
 
@@ -27,7 +30,7 @@ enum State {
     Probing { pause: Duration },
 }
 
-/// The state of one bucket, as one broker sees it.
+/// Tracks the health of one bucket as seen from this broker.
 #[derive(Clone, Debug)]
 pub struct Breaker {
     state: State,
@@ -40,7 +43,7 @@ impl Default for Breaker {
 }
 
 impl Breaker {
-    /// Whether a request may be sent now. Who gets `Probe` must report an outcome.
+    /// Decides whether a request may be sent now. A caller that gets `Probe` must report the outcome.
     pub fn admit(&mut self, now: Duration) -> Admission {
         match self.state {
             State::Closed { .. } => Admission::Go,
@@ -53,13 +56,13 @@ impl Breaker {
         }
     }
 
-    /// Whether requests are refused at present (a due probe aside): replicas ask for bytes.
+    /// Returns whether requests other than probes are rejected. Followers use direct replication during this time.
     #[must_use]
     pub fn is_open(&self) -> bool {
         !matches!(self.state, State::Closed { .. })
     }
 
-    /// While it refuses: when the next probe is due. `None` if it is closed or a probe is under way.
+    /// Returns the time of the next probe, or `None` if the breaker is closed or a probe is in flight.
     #[must_use]
     pub fn open_until(&self) -> Option<Duration> {
         match self.state {
@@ -68,13 +71,12 @@ impl Breaker {
         }
     }
 
-    /// A request was answered as it should be. A missing object counts too: the bucket works.
+    /// Records a successful request and closes the breaker. A 404 counts as a success, because the bucket responded.
     pub fn succeeded(&mut self) {
         self.state = State::Closed { failures: 0 };
     }
 
-    /// A request failed for a reason that lies with the bucket or the way to it. Late outcomes of requests that were sent
-    /// before it opened change nothing.
+    /// Records a failure of the bucket or the network. Late failures of earlier requests do not extend the open period.
     pub fn failed(&mut self, now: Duration) {
         self.state = match self.state {
             State::Closed { failures } if failures + 1 < BREAKER_FAILURES => State::Closed { failures: failures + 1 },
@@ -106,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn it_opens_after_failures_in_a_row_only() {
+    fn opens_only_after_consecutive_failures() {
         let mut breaker = Breaker::default();
         for _ in 0..10 * BREAKER_FAILURES {
             breaker.failed(ms(0));
@@ -117,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn one_probe_at_a_time_and_its_success_closes() {
+    fn admits_one_probe_and_closes_on_success() {
         let mut breaker = opened();
         assert_eq!(breaker.admit(ms(499)), Admission::Refused { until: Some(ms(500)) });
         assert_eq!(breaker.admit(ms(500)), Admission::Probe);
@@ -127,12 +129,14 @@ mod tests {
     }
 
     #[test]
-    fn failing_probes_come_at_growing_bounded_distances() {
+    fn failed_probes_back_off_exponentially_up_to_limit() {
         let mut breaker = opened();
         let mut now = ms(0);
         let mut pauses = Vec::new();
         for _ in 0..6 {
-            let Admission::Refused { until: Some(until) } = breaker.admit(now) else { panic!("it is open") };
+            let Admission::Refused { until: Some(until) } = breaker.admit(now) else {
+                panic!("breaker should be open")
+            };
             pauses.push(until - now);
             now = until;
             assert_eq!(breaker.admit(now), Admission::Probe);

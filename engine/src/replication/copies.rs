@@ -1,8 +1,11 @@
-//! Copies: what read replicas hold of partitions that they are not assigned to, for consumers of their zone.
+//! Read replicas: brokers that copy partitions they are not assigned to, in order to serve consumers in their zone.
 //!
-//! Pure. Path: a read replica follows as a replica does. Its leader keeps here how far each copy is, and sends consumers there
-//! ([`Copies`]); the read replica decides what they get ([`copy_read`]) and when they are better off at the leader ([`OwnCopy`]).
-//! Rule: R25. Invariant: `LeaderState` knows nothing of copies, so no high watermark, no ISR and no acknowledgement looks at one.
+//! This module performs no I/O. A read replica fetches like a follower. The leader tracks its progress and redirects
+//! consumers to it ([`ReadReplicaTracker`]). The read replica decides how to respond to each fetch
+//! ([`read_replica_action`]) and when consumers should return to the leader ([`ReadReplicaLag`]). It never serves
+//! records above the leader's high watermark (R25).
+//!
+//! `LeaderState` is unaware of read replicas, so they cannot affect the high watermark, the ISR or acknowledgements.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,45 +19,46 @@ use super::limits::{COPY_DEBT_MAX, COPY_LAG_MAX};
 use super::progress::{HandedBy, Progress};
 use crate::settings::TopicSettings;
 
-/// Whether read replicas hold copies of a topic: of what its leaders put into the bucket. Record bytes would have to cross zones.
+/// Returns whether read replicas copy this topic. They copy only topics that use the remote WAL, because direct
+/// replication would cross zones.
 #[must_use]
 pub fn is_copied(topic: &TopicImage, settings: &TopicSettings) -> bool {
     let replicas = topic.partitions.first().map_or(0, |partition| partition.replicas.len());
     settings.wal_ack == WalAck::Object || (settings.wal && replicas > 1)
 }
 
-/// How far the copies of one led partition are. Bounded by the registered brokers.
+/// The leader's view of a partition's read replicas. It has at most one entry per registered broker.
 #[derive(Default, Debug)]
 pub struct Copies(BTreeMap<BrokerId, Progress>);
 
 impl Copies {
-    /// Takes what a read replica's fetch says, unless the fetch is stale.
+    /// Updates a read replica's progress from its fetch. Stale fetches are ignored.
     pub fn take(&mut self, fetch: &CheckedFetch, stored: Offset, now: Duration) {
         let broker = fetch.fetch().broker;
         let copy = self.0.entry(broker).or_insert_with(|| Progress::unknown(broker, None));
         copy.take(fetch, stored, now);
     }
 
-    /// What is known of one.
+    /// Returns the progress of the read replica on `broker`.
     #[must_use]
     pub fn of(&self, broker: BrokerId) -> Option<&Progress> {
         self.0.get(&broker)
     }
 
-    /// A fetch was answered, as `LeaderState::on_handed` has it of followers.
+    /// Records a fetch response sent to a read replica, as `LeaderState::on_response_sent` does for followers.
     pub fn on_handed(&mut self, broker: BrokerId, place: FetchPlace, (next, by): (Offset, HandedBy), now: Duration) {
         if let Some(copy) = self.0.get_mut(&broker).filter(|copy| copy.place() == Some(place)) {
             copy.hand(next, by, now);
         }
     }
 
-    /// Forgets those of brokers that are gone.
+    /// Removes the entries of brokers that are no longer alive.
     pub fn retain(&mut self, is_live: impl Fn(BrokerId) -> bool) {
         self.0.retain(|broker, _| is_live(*broker));
     }
 
-    /// Where a consumer that asks for this offset should read: a copy near it that holds the offset and keeps up. Of several the one
-    /// that holds most; of equals the smallest id.
+    /// Selects a nearby read replica that has the requested offset and is caught up. Prefers the highest end offset,
+    /// and then the lowest broker id.
     #[must_use]
     pub fn nearest(
         &self,
@@ -72,19 +76,20 @@ impl Copies {
     }
 }
 
-/// What a read replica does with a consumer's fetch.
+/// How a read replica responds to a consumer fetch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CopyRead {
-    /// Serve what lies below its high watermark.
+    /// Serve the records below the high watermark.
     Serve,
-    /// Nothing is there yet.
+    /// Wait, because the offset is not known to be committed yet.
     Wait,
-    /// The copy does not hold the offset, and only the leader knows whether it exists.
+    /// Redirect to the leader. The offset is outside the local log, and only the leader knows whether it exists.
     Leader,
 }
 
-/// Decides a consumer's fetch at a copy that holds `start..stored`. A leader sends consumers that know a newer high watermark than the
-/// copy was told: that comes in a moment.
+/// Decides how a read replica whose log covers the given offset range responds to a consumer fetch.
+///
+/// A redirected consumer may know a newer high watermark than the read replica does, so it waits for the update.
 #[must_use]
 pub fn copy_read(asked: Offset, (start, stored): (Offset, Offset), served_below: Option<Offset>) -> CopyRead {
     match () {
@@ -94,17 +99,18 @@ pub fn copy_read(asked: Offset, (start, stored): (Offset, Offset), served_below:
     }
 }
 
-/// What a read replica remembers of one of its copies.
+/// Tracks how far one local read replica partition lags behind its leader.
 #[derive(Default, Debug)]
 pub struct OwnCopy {
-    /// Something that consumers want and do not get, and since when.
+    /// An offset that consumers are waiting for, and the time at which they started waiting.
     lacks: Option<(Offset, Duration)>,
-    /// Record bytes that came from the leader without reaching its high watermark.
+    /// The bytes fetched directly from the leader since this replica last reached the high watermark.
     debt: u64,
 }
 
 impl OwnCopy {
-    /// Whether consumers have waited too long for something below `wanted`: the leader is not heard, or the copy does not keep up.
+    /// Returns whether consumers have waited too long for records below the given offset, because the leader is
+    /// unreachable or this replica cannot keep up.
     pub fn lags(&mut self, served_below: Option<Offset>, wanted: Offset, now: Duration) -> bool {
         let lacks = |offset: Offset| served_below < Some(offset);
         if !lacks(wanted) {
@@ -120,14 +126,16 @@ impl OwnCopy {
         }
     }
 
-    /// Record bytes came from the leader, and the copy ends at `end` with them. Whether it should begin anew at what is committed: the
-    /// bucket does not hold what it lacks, and nobody in its zone may want so much of the past.
+    /// Accounts for bytes fetched directly from the leader, after which the log ends at `end`.
+    ///
+    /// Returns whether the replica should skip ahead to the high watermark. The missing records are not in the bucket,
+    /// and copying that much history across zones may be wasted.
     pub fn owes_too_much(&mut self, bytes: u64, end: Offset, committed: Offset) -> bool {
         self.debt = if end >= committed { 0 } else { self.debt + bytes };
         self.debt > COPY_DEBT_MAX
     }
 
-    /// It begins anew.
+    /// Clears the byte count after the replica's log is reset.
     pub fn begins_anew(&mut self) {
         self.debt = 0;
     }
@@ -142,38 +150,38 @@ mod tests {
     }
 
     #[test]
-    fn what_a_copy_does_not_hold_is_the_leaders_to_judge() {
+    fn offset_outside_local_log_is_redirected_to_leader() {
         let read = |asked, below: Option<i64>| copy_read(at(asked), (at(5), at(9)), below.map(at));
         assert_eq!(read(4, Some(9)), CopyRead::Leader);
         assert_eq!(read(5, Some(7)), CopyRead::Serve);
         assert_eq!(read(7, Some(7)), CopyRead::Wait);
-        assert_eq!(read(9, Some(7)), CopyRead::Wait, "the leader knows more, and will tell");
+        assert_eq!(read(9, Some(7)), CopyRead::Wait, "the leader may have a newer high watermark");
         assert_eq!(read(10, Some(9)), CopyRead::Leader);
-        assert_eq!(read(5, None), CopyRead::Wait, "the leader of this epoch was not heard");
+        assert_eq!(read(5, None), CopyRead::Wait, "no high watermark was received in this epoch");
     }
 
     #[test]
-    fn consumers_wait_at_a_copy_only_while_it_gets_on() {
+    fn lag_is_reported_only_when_progress_stalls() {
         let mut copy = OwnCopy::default();
         let second = Duration::from_secs(1);
-        // Always a little behind, as under steady load.
+        // The replica stays slightly behind, as it does under steady load.
         for turn in 0..100 {
             let (below, committed) = (at(i64::from(turn) * 10), at(i64::from(turn) * 10 + 10));
             assert!(!copy.lags(Some(below), committed, second * turn), "turn {turn}");
         }
-        assert!(!copy.lags(Some(at(990)), at(2000), second * 102), "three seconds are not over");
+        assert!(!copy.lags(Some(at(990)), at(2000), second * 102), "the lag limit has not been exceeded");
         assert!(copy.lags(Some(at(990)), at(2000), second * 103));
-        assert!(!copy.lags(Some(at(2000)), at(2000), second * 103), "it has everything");
+        assert!(!copy.lags(Some(at(2000)), at(2000), second * 103), "the replica has caught up");
         assert!(!copy.lags(None, at(0), second * 104));
-        assert!(copy.lags(None, at(0), second * 108), "an empty partition whose leader is silent");
+        assert!(copy.lags(None, at(0), second * 108), "the partition is empty and the leader is unreachable");
     }
 
     #[test]
-    fn a_copy_pays_for_what_a_short_outage_leaves_open_but_not_for_the_past() {
+    fn direct_fetch_budget_covers_short_outage_but_not_history() {
         let mut copy = OwnCopy::default();
         let mib = 1 << 20;
         for end in 0..100 {
-            assert!(!copy.owes_too_much(mib, at(end), at(end)), "it reaches what is committed each time");
+            assert!(!copy.owes_too_much(mib, at(end), at(end)), "the replica reaches the high watermark each time");
         }
         let (past, committed) = (at(10), at(1_000_000));
         assert!((0..4).all(|_| !copy.owes_too_much(mib, past, committed)));

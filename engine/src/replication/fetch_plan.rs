@@ -1,10 +1,12 @@
-//! What a replica's fetch of one partition is answered with: references, bytes, nothing yet, or why not.
+//! Decides how the leader responds to a replica fetch for one partition: with object references, record batches,
+//! nothing yet, or an error.
 //!
-//! Pure. Path: decoded Fetch → [`check_fetch`] → `LeaderState::on_follower_fetch` → [`plan`] (again at each wake-up of a parked
-//! fetch) → answer → `LeaderState::on_handed`.
-//! Rule: R9. A reply gives one partition references or bytes, never both. Rule: R12 decides between them.
-//! Only slices of the current leader epoch are handed out as references: they lie in the leader's lineage whatever else
-//! their object holds, and a follower can tell them by their epoch. Older ones come as bytes.
+//! This module performs no I/O. A fetch passes through [`check_fetch`], `LeaderState::on_follower_fetch` and [`plan`],
+//! which runs again each time a delayed fetch wakes up. `LeaderState::on_response_sent` then records the response.
+//!
+//! A response carries either references or batches for a partition, never both (R9), and R12 decides which. Only slices
+//! of the current leader epoch are sent as references, because they are certain to be in the leader's log and the
+//! follower can identify them by their epoch. Records of older epochs use direct replication.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,67 +25,71 @@ use super::upload::UploadProgress;
 use super::wal_index::{IndexedSlice, WalIndex};
 use crate::log::epochs::EpochCache;
 
-/// One partition of a follower's fetch.
+/// One partition's entry in a follower's fetch request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaFetch {
-    /// Who fetches.
+    /// The id of the fetching broker.
     pub broker: BrokerId,
-    /// Its registration.
+    /// The broker epoch of the fetching broker.
     pub broker_epoch: Option<BrokerEpoch>,
-    /// Place among its fetches.
+    /// Orders this fetch relative to the follower's other fetches.
     pub place: FetchPlace,
-    /// The leadership it follows.
+    /// The current leader epoch as known to the follower.
     pub leader_epoch: Option<LeaderEpoch>,
-    /// Its stored end (R1), the fetch offset.
+    /// The fetch offset, which is the follower's written offset (R1).
     pub end: Offset,
-    /// Epoch of its last record.
+    /// The leader epoch of the follower's last record.
     pub last_epoch: Option<LeaderEpoch>,
-    /// First offset of its log.
+    /// The follower's log start offset.
     pub log_start: Option<Offset>,
-    /// References or bytes.
+    /// Whether the follower accepts object references.
     pub wants: Wants,
-    /// Must get bytes below this offset.
+    /// The offset below which the follower requires direct replication.
     pub bytes_until: Option<Offset>,
 }
 
-/// A fetch that fits the leader's epoch and log.
+/// A fetch that has been validated against the leader's epoch and log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CheckedFetch(ReplicaFetch);
 
 impl CheckedFetch {
-    /// The fetch itself.
+    /// Returns the validated fetch.
     #[must_use]
     pub fn fetch(&self) -> &ReplicaFetch {
         &self.0
     }
 }
 
-/// Why a fetch gets no data, by what the follower does next.
+/// The reason that a replica fetch is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FetchRefusal {
-    /// UNKNOWN_LEADER_EPOCH 75: this broker's metadata is older; ask again.
+    /// `UNKNOWN_LEADER_EPOCH` (75): this broker's metadata is older than the follower's. The follower retries.
     UnknownLeaderEpoch,
-    /// FENCED_LEADER_EPOCH 74, also when no epoch is named: take newer metadata.
+    /// `FENCED_LEADER_EPOCH` (74): the follower's leader epoch is older or missing. It must refresh its metadata.
     FencedLeaderEpoch,
-    /// Truncate by this and ask again.
+    /// The logs have diverged. The follower must truncate according to this diverging epoch and fetch again.
     Diverging(EpochEnd),
-    /// OFFSET_OUT_OF_RANGE 1: begin anew at the leader's log start.
+    /// `OFFSET_OUT_OF_RANGE` (1): the follower must reset its log to the leader's log start offset.
     OutOfRange,
 }
 
-/// The leader's log at the time of a fetch.
+/// The state of the leader's log against which a fetch is validated.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderLog<'a> {
-    /// First offset on the disk: a follower begins with a batch, wherever in it the log starts.
+    /// The base offset of the first local batch. Followers copy whole batches, even if the log start offset is inside
+    /// one.
     pub start: Offset,
-    /// Offset after the last appended record: a follower may hold more than is stored here (R1).
+    /// The log end offset. A follower may have written records that the leader has appended but not yet written (R1).
     pub appended: Offset,
-    /// Which epoch wrote what.
+    /// The leader epoch cache.
     pub epochs: &'a EpochCache,
 }
 
-/// Checks epoch, lineage and range of a follower's fetch. A fetch that does not pass must not change what is known of the
-/// follower: its end is no beginning of this log.
+/// Validates a replica fetch's leader epoch, last fetched epoch and offset.
+///
+/// # Errors
+/// Returns the reason for rejecting the fetch. A rejected fetch must not update the follower's progress, because the
+/// follower's log may not be a prefix of the leader's.
 pub fn check_fetch(
     fetch: ReplicaFetch,
     leader: &LeaderState,
@@ -112,57 +118,57 @@ pub fn check_fetch(
     Ok(CheckedFetch(fetch))
 }
 
-/// Why bytes are sent although references are the rule. A label of the metric of cross-zone bytes.
+/// The reason for using direct replication instead of references. It labels the cross-zone bytes metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BytesReason {
-    /// The partition has no object path, or the follower does not take references.
+    /// The partition does not use the remote WAL, or the follower does not accept references.
     NoReferences,
-    /// The follower asked for bytes up to an offset above its end.
+    /// The follower requested direct replication up to an offset that it has not reached.
     BytesUntil,
-    /// The offset lies behind the index, in a hole of the object history, or in an older epoch.
+    /// The offset precedes the WAL index, falls in a gap between uploads, or belongs to an older epoch.
     Behind,
-    /// The upload takes too long, or the queue is full.
+    /// The upload is overdue, or the upload queue is full.
     UploadLate,
-    /// References were given and nothing was stored for too long.
+    /// The follower received references but made no progress within the fallback time.
     NoProgress,
 }
 
-/// What to answer.
+/// The planned response for one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Plan {
-    /// These slices, contiguous.
+    /// Send references to these contiguous slices.
     References(Vec<IndexedSlice>),
-    /// Record bytes from `from`, below `below`.
+    /// Send the record batches in `from..below` directly.
     Bytes { from: Offset, below: Offset, why: BytesReason },
-    /// Nothing yet. Plan again when something is appended, stored or published, and at this time at the latest.
+    /// Send nothing yet. Plan again after the next append, write or upload, and no later than `until`.
     Empty { until: Option<Duration> },
 }
 
-/// Everything a plan depends on.
+/// The inputs to [`plan`].
 #[derive(Clone, Copy, Debug)]
 pub struct Situation<'a> {
-    /// The partition.
+    /// The partition being fetched.
     pub key: PartitionKey,
-    /// Its leader's state.
+    /// The partition's leader state.
     pub leader: &'a LeaderState,
-    /// What is known of who fetches; `None`: nothing, so that nothing is given.
+    /// The progress of the fetching replica. If it is `None`, nothing is sent.
     pub follower: Option<&'a Progress>,
-    /// Its uploads; `None`: no object path.
+    /// The partition's upload progress, or `None` if it does not use the remote WAL.
     pub upload: Option<&'a UploadProgress>,
-    /// This shard's index.
+    /// This shard's WAL index.
     pub index: &'a WalIndex,
-    /// Most bytes of the objects of a reply, and of this partition's slices in it.
+    /// The size limit for the objects in a response, and for this partition's slices in them.
     pub bytes_max: u64,
-    /// How far a partition that is behind is told of objects (`read_ahead`).
+    /// The last objects that may be referenced for a lagging partition (see `read_ahead`).
     pub through: Through,
-    /// `remote.wal.fallback.after.ms`.
+    /// The value of `remote.wal.fallback.after.ms`.
     pub fallback_after: Duration,
-    /// Now.
+    /// The current time since broker start.
     pub now: Duration,
 }
 
-/// Decides the answer to a fetch that was taken. Takes the bytes of references from the reply's budget; those of record
-/// bytes are for the caller to take when they are read.
+/// Plans the response to an accepted fetch. References are charged to `budget` here. The caller charges record batches
+/// after reading them.
 #[must_use]
 pub fn plan(fetch: &CheckedFetch, situation: Situation<'_>, budget: &mut ReplyBudget) -> Plan {
     let fetch = fetch.fetch();
@@ -170,7 +176,7 @@ pub fn plan(fetch: &CheckedFetch, situation: Situation<'_>, budget: &mut ReplyBu
     let Some(progress) = situation.follower else { return Plan::Empty { until: None } };
     let Some(upload) = situation.upload.filter(|_| fetch.wants == Wants::References) else {
         return match given(fetch.end, progress, situation) {
-            // The follower asks again before it has stored them: sent twice they would cost twice.
+            // The follower fetched again before writing the previous batches. Resending them would double the traffic.
             Given::UnderWay { by: HandedBy::Bytes, until, .. } => Plan::Empty { until: Some(until) },
             Given::UnderWay { .. } | Given::Nothing | Given::Lost => {
                 bytes(fetch.end, stored, BytesReason::NoReferences)
@@ -201,19 +207,22 @@ pub fn plan(fetch: &CheckedFetch, situation: Situation<'_>, budget: &mut ReplyBu
         let through = if is_behind(progress, situation) { situation.through } else { Through::ALL };
         let due = slices.take_while(|slice| through.reaches(slice.object.sequence));
         let admitted = budget.admit(due, situation.bytes_max);
-        // What is too far ahead, or too much for this reply, comes next time.
+        // Slices beyond the read-ahead limit or the response budget are left for the next fetch.
         return if admitted.is_empty() { Plan::Empty { until } } else { Plan::References(admitted) };
     }
     without_references(fetch, from, upload, situation)
 }
 
-/// Whether the follower has not held everything for so long that it reads ahead. Others get what is new at once.
+/// Returns whether the follower has lagged for longer than the fallback time, so that the read-ahead limit applies to
+/// it.
 fn is_behind(progress: &Progress, situation: Situation<'_>) -> bool {
     !progress.is_caught_up(situation.leader.stored(), situation.now, situation.fallback_after)
 }
 
-/// Number of the first object with something that a follower lacks that is behind and takes references. Of a partition that does
-/// not get on with what it was given nothing is said: it must not hold up the others.
+/// Returns the sequence number of the first object that a lagging follower needs for this partition.
+///
+/// Returns `None` if the follower is caught up or uses direct replication. It also does so if the partition has stalled
+/// on earlier references, so that it does not hold back the other partitions.
 #[must_use]
 pub fn first_lacked(fetch: &CheckedFetch, situation: Situation<'_>) -> Option<u64> {
     let fetch = fetch.fetch();
@@ -232,12 +241,12 @@ pub fn first_lacked(fetch: &CheckedFetch, situation: Situation<'_>) -> Option<u6
     is_named.then_some(first.object.sequence)
 }
 
-/// Whether as much is under way by reference as a follower can keep.
+/// Returns whether the references in flight have reached the limit of what a follower can buffer.
 fn is_handed_enough(end: Offset, next: Offset, situation: Situation<'_>) -> bool {
     let slices = situation.index.references_from(situation.key, end).take_while(|slice| slice.base < next);
     let (mut bytes, mut count) = (0, 0);
     slices.into_iter().any(|slice| {
-        bytes += usize::try_from(slice.raw_length).expect("32 bits fit");
+        bytes += usize::try_from(slice.raw_length).expect("u32 fits in usize");
         count += 1;
         bytes >= HANDED_BYTES_MAX || count >= HANDED_SLICES_MAX
     })
@@ -247,7 +256,7 @@ fn wants_bytes_now(fetch: &ReplicaFetch) -> bool {
     fetch.bytes_until.is_some_and(|until| fetch.end < until)
 }
 
-/// What was given to this follower beyond its stored end.
+/// The status of data that was sent to the follower beyond its written offset.
 enum Given {
     Nothing,
     UnderWay {
@@ -255,7 +264,7 @@ enum Given {
         by: HandedBy,
         until: Duration,
     },
-    /// It was given something, and nothing came of it for the fallback time.
+    /// The follower made no progress on the data within the fallback time.
     Lost,
 }
 
@@ -272,15 +281,17 @@ fn given(end: Offset, progress: &Progress, situation: Situation<'_>) -> Given {
     }
 }
 
-/// No slice is found from `from` on: is one on its way, or must the follower get bytes?
+/// Plans the response when the index has no slice at `from`: either wait for an upload or fall back to direct
+/// replication.
 fn without_references(fetch: &ReplicaFetch, from: Offset, upload: &UploadProgress, situation: Situation<'_>) -> Plan {
     let stored = situation.leader.stored();
     if from > fetch.end {
-        // References are under way; bytes would have to begin below them. When they are stored, or lost, we decide anew.
+        // References are in flight, and a direct response would duplicate them. Wait until they are written or time
+        // out.
         let until = situation.follower.and_then(Progress::handed);
         return Plan::Empty { until: until.map(|handed| handed.at + situation.fallback_after) };
     }
-    // Looked for only where bytes are sent: most partitions have nothing new.
+    // Computed lazily, because most partitions have nothing to send.
     let below = || {
         let held = situation.index.next_held(situation.key, from).filter(|held| *held > from);
         stored.min(held.unwrap_or(stored))
@@ -291,7 +302,8 @@ fn without_references(fetch: &ReplicaFetch, from: Offset, upload: &UploadProgres
     match upload.wait_until(from) {
         Some(until) if situation.now < until => Plan::Empty { until: Some(until) },
         Some(_) => bytes(from, below(), BytesReason::UploadLate),
-        // Nothing is appended there yet, or it is lent when this turn ends.
+        // Nothing is appended at this offset yet, or it will be enqueued for upload at the end of this event loop
+        // iteration.
         None if from >= upload.lent() => Plan::Empty { until: None },
         None if from < upload.in_flight() => bytes(from, below().min(upload.in_flight()), BytesReason::Behind),
         None => bytes(from, below(), BytesReason::Behind),
@@ -302,7 +314,7 @@ fn bytes(from: Offset, below: Offset, why: BytesReason) -> Plan {
     if from < below { Plan::Bytes { from, below, why } } else { Plan::Empty { until: None } }
 }
 
-/// What one reply may still hold: record bytes, and objects by the bytes of their GETs (Rule: R9).
+/// The remaining capacity of a fetch response, in record bytes and in bytes of referenced objects (R9).
 #[derive(Clone, Debug)]
 pub struct ReplyBudget {
     bytes_left: u64,
@@ -310,12 +322,13 @@ pub struct ReplyBudget {
     objects_max: usize,
     objects: BTreeSet<ObjectReference>,
     object_bytes: u64,
-    /// The first object that was too much: no later partition goes further.
+    /// The sequence number of the first object that did not fit. No later partition may reference it or any later
+    /// object.
     refused: Option<u64>,
 }
 
 impl ReplyBudget {
-    /// A reply of at most `bytes_max`, or of one batch that is larger.
+    /// Creates a budget of `bytes_max`. The first batch of the response may exceed it.
     #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         Self {
@@ -328,32 +341,34 @@ impl ReplyBudget {
         }
     }
 
-    /// The same for one of so many shards that give parts of the reply, so that together they keep its bound of objects, also
-    /// when one of them is asked again.
+    /// Divides the object count limit among the shards that build the response, with one spare share for a shard that
+    /// is queried twice.
     #[must_use]
     pub fn shared(self, shards: usize) -> Self {
         Self { objects_max: (REFERENCES_PER_REPLY_MAX / (shards + 1)).max(1), ..self }
     }
 
-    /// Bytes left; for the first partition with something to give one batch is allowed above it.
+    /// Returns the remaining record bytes. The first partition with data may exceed this by one batch.
     #[must_use]
     pub fn bytes_left(&self) -> u64 {
         self.bytes_left
     }
 
-    /// Whether no record bytes are in the reply yet: the next batch is taken whatever its size.
+    /// Returns whether the response has no record bytes yet, in which case the next batch is included whatever its
+    /// size.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.is_empty
     }
 
-    /// Record bytes go into the reply.
+    /// Charges record bytes to the budget.
     pub fn take_bytes(&mut self, bytes: u64) {
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
         self.is_empty &= bytes == 0;
     }
 
-    /// Takes slices while their objects fit. An object counts whole, when it is first named: what else it holds is given with it.
+    /// Admits slices while their objects fit. An object is charged in full at its first reference, so its other slices
+    /// add no cost.
     fn admit(&mut self, slices: impl Iterator<Item = IndexedSlice>, bytes_max: u64) -> Vec<IndexedSlice> {
         let mut admitted = Vec::new();
         let mut raw_left = bytes_max;

@@ -1,42 +1,43 @@
-//! What a follower's fetches say and what it was told: the leader's end of a connection's table (`remote/src/wal_tag.rs`).
+//! The leader's side of an incremental replica fetch session. The wire format is defined in the `wal_tag` module.
 //!
-//! Pure. Path: a replica's Fetch → [`FetchTable::begin`], if it has rows → [`FetchTable::take`] → reads of every partition, as
-//! if each had been named → the answer, of which [`FetchTable::tell`] says what is new.
+//! This module performs no I/O. A fetch that lists partitions starts a session ([`ReplicaFetchSession::begin`]), and
+//! later fetches carry only changes ([`ReplicaFetchSession::apply_changes`]). Every fetch reads all partitions in the
+//! session, and the response reports only watermarks that changed ([`ReplicaFetchSession::watermark_update`]).
 //!
-//! Fetches of one connection are answered one after the other, so the table is always that of the fetch at hand.
-//! Invariant: a high watermark or log start that an answer leaves out was told by an earlier one of the same table.
+//! Fetches on a connection are handled in order, so the session always reflects the current fetch. A response omits a
+//! high watermark or log start offset only if an earlier response in the session carried it.
 
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta, PartitionKey};
 use sakia_remote::wal_tag::{Change, News, RowState};
 
 use super::read_ahead::ReadAhead;
 
-/// The table. Without rows none was begun.
+/// The session state of one replica connection. It has no partitions until a session is started.
 #[derive(Default, Debug)]
 pub struct FetchTable {
     rows: Vec<FetchRow>,
-    /// Number of the fetch that goes on with it.
+    /// The sequence number expected in the next fetch.
     next: u64,
-    /// How far its partitions are told of objects.
+    /// Limits how far ahead objects are referenced for the session's partitions.
     pub ahead: ReadAhead,
 }
 
-/// One followed partition.
+/// The cached fetch state of one partition in a session.
 #[derive(Clone, Debug)]
 pub struct FetchRow {
-    /// Which.
+    /// The topic id and partition index.
     pub key: PartitionKey,
-    /// The leadership followed.
+    /// The current leader epoch as known to the follower.
     pub leader_epoch: Option<LeaderEpoch>,
-    /// Stored end of the follower.
+    /// The fetch offset, which is the follower's written offset.
     pub end: Offset,
-    /// The rest of what it says.
+    /// The remaining fetch parameters.
     pub state: RowState,
-    /// What it was told, if anything.
+    /// The watermarks last sent to the follower, if any.
     told: Option<Told>,
 }
 
-/// Ends of the leader's log.
+/// The leader's high watermark and log start offset, as sent to the follower.
 #[derive(Clone, Copy, Debug)]
 struct Told {
     high_watermark: Offset,
@@ -44,38 +45,41 @@ struct Told {
 }
 
 impl FetchRow {
-    /// A row of which nothing was told.
+    /// Creates an entry for which no watermarks have been sent.
     #[must_use]
     pub fn new(key: PartitionKey, leader_epoch: Option<LeaderEpoch>, end: Offset, state: RowState) -> Self {
         Self { key, leader_epoch, end, state, told: None }
     }
 }
 
-/// The end that a growth leads to which a peer named; `None` if there is no such offset.
+/// Adds a delta received from a peer to an offset. Returns `None` if the result is not a valid offset.
 #[must_use]
 pub fn grown(end: Offset, growth: OffsetDelta) -> Option<Offset> {
     end.get().checked_add(growth.get()).and_then(Offset::from_wire)
 }
 
-/// Why a fetch cannot be understood: its connection is of no more use.
+/// A fetch is inconsistent with the session. The connection must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TableError {
-    /// It goes on with a table that was begun over another connection, or one before it is missing.
-    #[error("fetch {number} goes on with a table that is not known here")]
+    /// The session was started on another connection, or an earlier fetch is missing.
+    #[error("fetch {number} continues an unknown fetch session")]
     Unknown { number: u64 },
-    /// It speaks of a row that the table does not have, or of an offset that does not exist.
-    #[error("a change of row {row} does not fit the table")]
+    /// A change refers to a partition entry that does not exist, or produces an invalid offset.
+    #[error("invalid change for fetch session entry {row}")]
     Misfit { row: u32 },
 }
 
 impl FetchTable {
-    /// The table that this fetch begins.
+    /// Starts a session with these partitions. `number` is the sequence number of the fetch that starts it.
     #[must_use]
     pub fn begin(rows: Vec<FetchRow>, number: u64) -> Self {
         Self { rows, next: number, ahead: ReadAhead::default() }
     }
 
-    /// Takes what a fetch says of its rows.
+    /// Applies the partition changes in a fetch.
+    ///
+    /// # Errors
+    /// Returns a [`FetchSessionError`] if the fetch is out of sequence or a change is invalid.
     pub fn take(&mut self, number: u64, changes: &[Change]) -> Result<(), TableError> {
         if self.rows.is_empty() || number != self.next {
             return Err(TableError::Unknown { number });
@@ -90,31 +94,32 @@ impl FetchTable {
         Ok(())
     }
 
-    /// The partitions by number, those that rest among them.
+    /// Returns the session's partitions by index, including paused ones.
     #[must_use]
     pub fn rows(&self) -> &[FetchRow] {
         &self.rows
     }
 
-    /// Whether a row was told less than these.
+    /// Returns whether these watermarks are newer than those last sent for the partition.
     #[must_use]
     pub fn lacks(&self, row: usize, high_watermark: Offset, log_start: Offset) -> bool {
         self.rows[row].told.is_none_or(|told| told.high_watermark < high_watermark || told.log_start < log_start)
     }
 
-    /// What an answer must say so that the follower knows these of a row. The answer is sent, or the connection ends.
+    /// Returns the update that brings the follower to these watermarks, if one is needed, and records it as sent. The
+    /// caller must send the response or close the connection.
     pub fn tell(&mut self, row: usize, high_watermark: Offset, log_start: Offset) -> Option<News> {
         let before = self.rows[row].told;
         let known = before.unwrap_or(Told { high_watermark: Offset::ZERO, log_start: Offset::ZERO });
-        // Neither falls while a table fits.
+        // Neither watermark decreases within a session.
         let now = Told {
             high_watermark: high_watermark.max(known.high_watermark),
             log_start: log_start.max(known.log_start),
         };
         self.rows[row].told = Some(now);
-        let growth = |now: Offset, known| now.since(known).expect("the greater one");
+        let growth = |now: Offset, known| now.since(known).expect("watermarks never decrease");
         let news = News {
-            row: u32::try_from(row).expect("rows of a request are bounded"),
+            row: u32::try_from(row).expect("partition count of a request fits in u32"),
             high_watermark: growth(now.high_watermark, known.high_watermark),
             log_start: growth(now.log_start, known.log_start),
         };

@@ -1,9 +1,11 @@
-//! A followed partition: what to append of what comes, in which order, and what to ask for.
+//! The follower state of a partition: which fetched data to append, in what order, and what to request next.
 //!
-//! Pure. Path: fetch reply or object → [`FollowerState::offer`] → append → [`FollowerState::on_appended`] →
-//! [`FollowerState::take_ready`]; stored → [`FollowerState::on_stored`] → next fetch.
-//! Rule: R7, R9. Only what was asked for in this leadership and generation is taken; it continues the log exactly.
-//! Invariant: the high watermark never lies above what is stored here, and in one leader epoch it does not fall.
+//! This module performs no I/O. Data from a fetch response or an object is passed to [`FollowerState::offer`]. After
+//! each append, the caller calls [`FollowerState::on_appended`] and drains [`FollowerState::take_ready`]. After each
+//! write it calls [`FollowerState::on_written`] and fetches again.
+//!
+//! Data is accepted only if it was requested in the current leader epoch and generation, and continues the log exactly
+//! (R7, R9). The high watermark never exceeds the written offset, and decreases only on truncation.
 
 use std::collections::BTreeMap;
 
@@ -13,49 +15,49 @@ use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 
 use super::limits::{WAITING_BYTES_MAX, WAITING_SLICES_MAX};
 
-/// Record bytes that came for this partition, whole batches.
+/// Whole record batches received for a partition, from an object or directly from the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FetchedSlice {
-    /// Generation under which it was asked for.
+    /// The partition generation at the time of the request.
     pub generation: u64,
-    /// For a slice of an object the epoch of all its batches, as the manifest says; the batches are checked against it when
-    /// they are appended (R5). `None` for record bytes of a fetch reply, which may be of several epochs.
+    /// The leader epoch of all batches according to the object's manifest, which is verified on append (R5). `None` for
+    /// batches from a fetch response, which may span epochs.
     pub slice_epoch: Option<LeaderEpoch>,
-    /// First offset.
+    /// The offset of the first record.
     pub base: Offset,
-    /// Offset after its last record.
+    /// The offset after the last record.
     pub next: Offset,
-    /// The batches.
+    /// The encoded batches.
     pub bytes: Bytes,
 }
 
-/// What to do with a slice.
+/// The outcome of offering a slice to the follower.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Offer {
-    /// Append it now; batches below the end are skipped ([`first_needed`]).
+    /// Append the slice now, skipping batches that the log already has (see [`first_needed`]).
     Append(FetchedSlice),
-    /// Kept until its predecessor is appended.
+    /// The slice arrived out of order and is buffered until its predecessor is appended.
     Waits,
-    /// Dropped, nothing is lost.
+    /// The slice is not needed and was dropped.
     Dropped(Dropped),
-    /// Dropped for want of room: its references must be asked for again, by a new session.
+    /// The reorder buffer is full, so the slice was dropped. A new fetch session must request it again.
     NoRoom,
 }
 
-/// Why a slice was dropped.
+/// The reason that a slice was not needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Dropped {
-    /// Of another generation (Rule: R7).
+    /// It was requested in an earlier generation (R7).
     Stale,
-    /// Of another leadership: an object may hold slices that are not in the leader's log. Those of the current epoch are.
+    /// It belongs to another leader epoch. Only slices of the current epoch are certain to be in the leader's log.
     OtherEpoch,
-    /// The log holds all of it.
+    /// The log already contains all of its records.
     Held,
-    /// The same slice waits already.
+    /// The same slice is already buffered.
     Waits,
 }
 
-/// State of one followed leadership.
+/// The state of a follower in one leader epoch.
 #[derive(Clone, Debug)]
 pub struct FollowerState {
     leader: BrokerId,
@@ -63,11 +65,11 @@ pub struct FollowerState {
     generation: u64,
     appended: Offset,
     stored: Offset,
-    /// What was appended under earlier leaders ends here.
+    /// The log end offset at the start of this leader epoch or after the last truncation.
     inherited: Offset,
     high_watermark: Offset,
     leader_high_watermark: Offset,
-    /// The highest that the leader told in this leadership.
+    /// The highest high watermark received from the current leader.
     told: Option<Offset>,
     leader_log_start: Option<Offset>,
     bytes_until: Option<Offset>,
@@ -75,28 +77,28 @@ pub struct FollowerState {
     waiting_bytes: usize,
 }
 
-/// What following begins with.
+/// The initial state of a follower in a new leader epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct Following {
-    /// The leader.
+    /// The broker that leads the partition.
     pub leader: BrokerId,
-    /// Its leadership.
+    /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// Generation of the owner's state.
+    /// The partition's generation, which identifies stale results (R7).
     pub generation: u64,
-    /// Offset after the last appended record.
+    /// The offset after the last appended record.
     pub appended: Offset,
-    /// Offset after the last stored record.
+    /// The offset after the last record written to disk.
     pub stored: Offset,
-    /// High watermark as this replica knows it.
+    /// The last high watermark known to this replica.
     pub high_watermark: Offset,
 }
 
 impl FollowerState {
-    /// Begins to follow.
+    /// Creates the state for following a new leader.
     #[must_use]
     pub fn new(following: Following) -> Self {
-        assert!(following.stored <= following.appended, "what is stored was appended");
+        assert!(following.stored <= following.appended, "written offset must not exceed the log end offset");
         let high_watermark = following.high_watermark.min(following.stored);
         Self {
             leader: following.leader,
@@ -115,52 +117,54 @@ impl FollowerState {
         }
     }
 
-    /// The leader.
+    /// Returns the broker that leads the partition.
     #[must_use]
     pub fn leader(&self) -> BrokerId {
         self.leader
     }
 
-    /// Its leadership.
+    /// Returns the leader epoch being followed.
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.leader_epoch
     }
 
-    /// Generation of this state.
+    /// Returns the partition generation of this state.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Stored end: the offset of the next fetch (Rule: R1).
+    /// Returns the written offset, which is the next fetch offset (R1).
     #[must_use]
     pub fn stored(&self) -> Offset {
         self.stored
     }
 
-    /// Whether the leader may be asked: not before everything that was appended under earlier leaders is stored. A fetch from
-    /// below its end would compare only a part of this log with the leader's lineage, and what came would go behind a tail
-    /// that the leader may never have had.
+    /// Returns whether the follower may fetch, which requires that all records from earlier leaders have been written.
+    ///
+    /// A fetch from below the log end offset would check only part of the log for divergence. New records could then be
+    /// appended after a suffix that the leader never had.
     #[must_use]
     pub fn may_ask(&self) -> bool {
         self.stored >= self.inherited
     }
 
-    /// Appended end.
+    /// Returns the offset after the last appended record.
     #[must_use]
     pub fn appended(&self) -> Offset {
         self.appended
     }
 
-    /// What is committed, as this replica knows it, whoever said so.
+    /// Returns the local high watermark, which may have been learned from an earlier leader.
     #[must_use]
     pub fn high_watermark(&self) -> Offset {
         self.high_watermark
     }
 
-    /// What consumers may read here: nothing above what the leader of this epoch has told, since what an earlier one committed
-    /// may be gone by an unclean election (Rule: R25).
+    /// Returns the offset below which consumers may read from this replica, or `None` until the current leader reports
+    /// a high watermark. An earlier leader's value is not used, because an unclean election may have discarded those
+    /// records (R25).
     #[must_use]
     pub fn served_below(&self) -> Option<Offset> {
         if is_planted(Planted::ServedUntold) {
@@ -169,36 +173,37 @@ impl FollowerState {
         self.told.map(|told| told.min(self.stored))
     }
 
-    /// The highest high watermark that the leader told in this leadership, while it is heard.
+    /// Returns the highest high watermark received from the current leader, or `None` while it is unreachable.
     #[must_use]
     pub fn told(&self) -> Option<Offset> {
         self.told
     }
 
-    /// The leader is not heard any more. What it tells next counts again.
+    /// Discards the leader's reported high watermark until the leader responds again.
     pub fn on_silence(&mut self) {
         self.told = None;
     }
 
-    /// First offset of the leader's log, once told.
+    /// Returns the leader's log start offset, once it has been received.
     #[must_use]
     pub fn leader_log_start(&self) -> Option<Offset> {
         self.leader_log_start
     }
 
-    /// Bytes wanted below this offset: goes with every fetch until it is stored.
+    /// Returns the offset below which direct replication is required. Every fetch carries it until the log is written
+    /// up to it.
     #[must_use]
     pub fn bytes_until(&self) -> Option<Offset> {
         self.bytes_until
     }
 
-    /// Bytes of slices that wait for their predecessor.
+    /// Returns the total size of the slices in the reorder buffer.
     #[must_use]
     pub fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }
 
-    /// The leader told its high watermark and log start. Returns the own high watermark if it moved.
+    /// Records the leader's high watermark and log start offset. Returns the local high watermark if it advanced.
     pub fn on_leader(&mut self, high_watermark: Offset, log_start: Offset) -> Option<Offset> {
         self.told = self.told.max(Some(high_watermark));
         self.leader_high_watermark = self.leader_high_watermark.max(high_watermark);
@@ -206,9 +211,9 @@ impl FollowerState {
         self.advance()
     }
 
-    /// Record bytes came, by whichever way.
+    /// Decides whether a received slice is appended, buffered or dropped.
     pub fn offer(&mut self, slice: FetchedSlice) -> Offer {
-        assert!(slice.base < slice.next, "a slice holds at least one record");
+        assert!(slice.base < slice.next, "slice must contain at least one record");
         let any = is_planted(Planted::OldResultApplied);
         if slice.generation != self.generation && !any {
             return Offer::Dropped(Dropped::Stale);
@@ -241,13 +246,14 @@ impl FollowerState {
         Offer::Waits
     }
 
-    /// The log grew.
+    /// Records the new log end offset after an append.
     pub fn on_appended(&mut self, appended: Offset) {
-        assert!(appended >= self.appended, "a log grows: {appended} after {}", self.appended);
+        assert!(appended >= self.appended, "log end offset must not decrease: {appended} after {}", self.appended);
         self.appended = appended;
     }
 
-    /// A slice that waited and can be appended now. Call until `None` after each append.
+    /// Removes and returns a buffered slice that can now be appended. Call this after each append until it returns
+    /// `None`.
     pub fn take_ready(&mut self) -> Option<FetchedSlice> {
         while let Some(first) = self.waiting.first_entry().filter(|first| *first.key() <= self.appended) {
             let slice = first.remove();
@@ -259,10 +265,10 @@ impl FollowerState {
         None
     }
 
-    /// A write was completed. Returns the high watermark if it moved.
+    /// Records a completed write. Returns the high watermark if it advanced.
     pub fn on_stored(&mut self, stored: Offset) -> Option<Offset> {
-        assert!(stored >= self.stored, "a stored end does not fall: {stored} after {}", self.stored);
-        assert!(stored <= self.appended, "what is stored was appended");
+        assert!(stored >= self.stored, "written offset must not decrease: {stored} after {}", self.stored);
+        assert!(stored <= self.appended, "written offset must not exceed the log end offset");
         self.stored = stored;
         if self.bytes_until.is_some_and(|until| stored >= until) {
             self.bytes_until = None;
@@ -270,21 +276,22 @@ impl FollowerState {
         self.advance()
     }
 
-    /// The object with the next records cannot be read (Rule: R12): the leader must send at least the next batch as bytes. Later objects
-    /// are taken as before: that is the way back.
+    /// Requests direct replication for at least the next batch, because its object cannot be read (R12). Later objects
+    /// are still accepted, so the follower returns to the remote WAL automatically.
     pub fn ask_bytes(&mut self) {
         self.bytes_until = self.bytes_until.max(Some(self.appended.next()));
     }
 
-    /// The log was truncated, or begun anew, and ends at `end` now, in a new generation: everything asked for is void.
+    /// Records that the log was truncated or reset to `end`. The new generation invalidates all outstanding requests.
     pub fn on_truncated(&mut self, end: Offset, generation: u64) {
-        assert!(generation > self.generation, "a truncation begins a new generation");
+        assert!(generation > self.generation, "truncation must start a new generation");
         self.generation = generation;
         self.appended = end;
         self.stored = end;
         self.inherited = end;
         self.high_watermark = self.high_watermark.min(end);
-        // It may be an earlier leader's, of records that are gone: what comes in their place is committed when this one says so.
+        // The value may come from an earlier leader and cover truncated records. Only the current leader can commit
+        // their replacements.
         self.leader_high_watermark = self.leader_high_watermark.min(end);
         self.told = None;
         self.bytes_until = None;
@@ -292,7 +299,8 @@ impl FollowerState {
         self.waiting_bytes = 0;
     }
 
-    /// The log was begun anew at the leader's log start, above its old end.
+    /// Records that the log was reset to the leader's log start offset, above its previous end. Returns the high
+    /// watermark if it advanced.
     pub fn on_restarted(&mut self, start: Offset, generation: u64) -> Option<Offset> {
         self.on_truncated(start, generation);
         self.advance()
@@ -308,31 +316,36 @@ impl FollowerState {
     }
 }
 
-/// Offsets of one batch of a slice.
+/// The offset range and leader epoch of one batch in a slice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchSpan {
-    /// First offset.
+    /// The offset of the first record.
     pub base: Offset,
-    /// Offset after its last record.
+    /// The offset after the last record.
     pub next: Offset,
-    /// Its epoch.
+    /// The leader epoch in the batch header.
     pub leader_epoch: LeaderEpoch,
 }
 
-/// Why a slice cannot be appended although its manifest said so: the object is damaged in a way that no checksum shows, or
-/// one of two brokers is wrong. The partition asks for bytes.
+/// A slice's batches contradict its manifest or the local log. This indicates a bug, or corruption that the checksums
+/// missed. The follower falls back to direct replication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Misfit {
-    /// A batch reaches over the end of the log.
-    #[error("a batch {base}..{next} does not begin at the end of the log {end}")]
+    /// A batch does not start at the log end offset.
+    #[error("batch {base}..{next} does not start at the log end offset {end}")]
     Base { base: Offset, next: Offset, end: Offset },
-    /// A batch has another epoch than its slice (Rule: R5).
-    #[error("a batch at {base} has epoch {found}, its slice has {slice}")]
+    /// A batch's leader epoch differs from that of its slice (R5).
+    #[error("batch at offset {base} has leader epoch {found}, but its slice has {slice}")]
     Epoch { base: Offset, found: LeaderEpoch, slice: LeaderEpoch },
 }
 
-/// How many batches of a slice the log holds already; the first one behind them begins exactly at `end` (Rule: R9).
-/// `slice_epoch`: the epoch that the manifest gives; `None` for record bytes, whose batches may be of several.
+/// Returns the number of leading batches that the log already contains. The remaining batches must continue exactly at
+/// `end` (R9).
+///
+/// `slice_epoch` is the epoch from the manifest, or `None` for directly replicated batches, which may span epochs.
+///
+/// # Errors
+/// Returns a [`SliceMismatch`] if a batch has an unexpected offset or leader epoch.
 pub fn first_needed(
     batches: impl IntoIterator<Item = BatchSpan>,
     end: Offset,

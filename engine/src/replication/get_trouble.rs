@@ -1,36 +1,37 @@
-//! What to do after a GET of one object failed (Rule: R12).
+//! The retry policy for failed GETs of WAL objects (R12).
 //!
-//! Pure. Path: combiner or fetcher of the follower's broker → [`GetTrouble::failed`] → GET again, or every partition that
-//! waits for a slice of the object asks its leader for bytes (`FollowerState::ask_bytes`).
-//! Invariant: it ends: a missing or damaged object is read at most twice, any other failure is retried for
-//! `remote.wal.fallback.after.ms` at most, and a GET without any answer is given up then.
+//! This module performs no I/O. After each failure, [`GetRetry::failed`] decides between retrying and falling back to
+//! direct replication (`FollowerState::request_fallback`) for every partition that needs the object.
+//!
+//! Retries always end. A missing or corrupt object is read at most twice. Other failures, including requests that hang,
+//! are retried for at most `remote.wal.fallback.after.ms`.
 
 use std::time::Duration;
 
 use super::limits::{GET_RETRY_MAX, GET_RETRY_MIN};
 
-/// How a GET failed.
+/// The kind of failure of a GET.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum GetFailure {
-    /// 404: deleted, or not visible.
+    /// The store returned 404, because the object was deleted or is not visible.
     Missing,
-    /// The bytes are not those that were announced: length, checksum, epoch or offsets.
+    /// The length, checksum, epoch or offsets do not match the reference.
     Damaged,
-    /// 5xx, timeout, reset, refused: the bucket or the way to it.
+    /// The bucket or the network failed: a 5xx response, a timeout, or a reset or refused connection.
     Other,
 }
 
-/// What to do next.
+/// The action to take after a failed GET.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum GetVerdict {
-    /// Read it again after this wait.
+    /// Retry after this backoff.
     Again { after: Duration },
-    /// Its partitions ask for bytes.
+    /// Fall back to direct replication for the object's partitions.
     Bytes,
 }
 
-/// Failures of one object so far.
+/// The retry state of one object.
 #[derive(Clone, Copy, Debug)]
 pub struct GetTrouble {
     began: Duration,
@@ -39,13 +40,12 @@ pub struct GetTrouble {
 }
 
 impl GetTrouble {
-    /// None yet of an object that is asked for from now on.
+    /// Creates the state for an object that is first requested at the given time.
     pub const fn new(began: Duration) -> Self {
         Self { began, rechecked: None, attempts: 0 }
     }
 
-    /// How long an attempt may go on: one without any answer must not outlast the patience with the others. The last one
-    /// gets time for an answer, too.
+    /// Returns the timeout for the next attempt: the time left until fallback, but always enough to receive a response.
     pub fn patience(&self, at: FailureTime) -> Duration {
         self.left(at).max(GET_RETRY_MAX)
     }
@@ -54,7 +54,7 @@ impl GetTrouble {
         (self.began + at.fallback_after).saturating_sub(at.now)
     }
 
-    /// Takes note of a failure, and of the bucket's breaker as it is by now.
+    /// Records a failure and decides whether to retry, given the current state of the bucket's circuit breaker.
     pub fn failed(&mut self, failure: GetFailure, breaker: BreakerView, at: FailureTime) -> GetVerdict {
         let pause = GET_RETRY_MIN.saturating_mul(1 << self.attempts.min(8)).min(GET_RETRY_MAX);
         self.attempts += 1;
@@ -71,21 +71,21 @@ impl GetTrouble {
     }
 }
 
-/// The bucket's breaker at the time of a failure.
+/// The state of the bucket's circuit breaker at the time of a failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BreakerView {
-    /// Requests go through.
+    /// Requests are admitted.
     Closed,
-    /// They are refused.
+    /// Requests are rejected.
     Open,
 }
 
-/// When something failed, and how long that may go on.
+/// The timing inputs of a retry decision.
 #[derive(Clone, Copy, Debug)]
 pub struct FailureTime {
-    /// Now.
+    /// The current time since broker start.
     pub now: Duration,
-    /// `remote.wal.fallback.after.ms`.
+    /// The value of `remote.wal.fallback.after.ms`.
     pub fallback_after: Duration,
 }
 
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_damaged_object_is_checked_once_more() {
+    fn missing_or_corrupt_object_is_retried_once() {
         for failure in [GetFailure::Missing, GetFailure::Damaged] {
             let mut trouble = GetTrouble::new(Duration::ZERO);
             assert!(matches!(trouble.failed(failure, BreakerView::Closed, at(0)), GetVerdict::Again { .. }));
@@ -107,17 +107,17 @@ mod tests {
     }
 
     #[test]
-    fn other_failures_are_retried_until_the_fallback_time() {
+    fn other_failures_are_retried_until_fallback_time() {
         let mut trouble = GetTrouble::new(Duration::ZERO);
         let mut now = 0;
         while let GetVerdict::Again { after } = trouble.failed(GetFailure::Other, BreakerView::Closed, at(now)) {
-            now += u64::try_from(after.as_millis()).expect("short");
+            now += u64::try_from(after.as_millis()).expect("backoff fits in u64");
         }
         assert!((1000..1300).contains(&now), "{now}");
     }
 
     #[test]
-    fn an_attempt_without_an_answer_is_waited_for_until_the_fallback_time_and_not_tried_again() {
+    fn hanging_attempt_times_out_at_fallback_time() {
         let mut trouble = GetTrouble::new(Duration::from_millis(500));
         assert_eq!(trouble.patience(at(700)), Duration::from_millis(800));
         assert!(matches!(trouble.failed(GetFailure::Other, BreakerView::Closed, at(1499)), GetVerdict::Again { .. }));
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_breaker_ends_the_waiting() {
+    fn open_breaker_causes_immediate_fallback() {
         let mut trouble = GetTrouble::new(Duration::ZERO);
         assert_eq!(trouble.failed(GetFailure::Other, BreakerView::Open, at(0)), GetVerdict::Bytes);
     }

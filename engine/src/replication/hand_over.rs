@@ -1,10 +1,12 @@
-//! A planned move of a leadership: another in-sync replica leads next, and has everything that this one has acknowledged, acks=1
-//! included.
+//! Planned leadership transfer to another in-sync replica, without losing any acknowledged record, even with acks=1
+//! (R15).
 //!
-//! Pure. Path: the controller wants another leader, or this broker is about to stop → all replicas in sync are near → nothing more
-//! is appended → everything is committed → the leader proposes the next one → the partition's next record, or a refusal.
-//! Rule: R15. Invariant: once that was proposed, nothing is appended in this leadership until its outcome is known: it is refused,
-//! or a new partition epoch is seen, on which it cannot be taken any more.
+//! This module performs no I/O. A transfer starts when the controller requests another leader or the broker shuts down.
+//! The leader waits until the ISR is nearly caught up, stops appending, waits until everything is committed, and
+//! proposes its successor.
+//!
+//! After the proposal, nothing is appended until the outcome is known: either the controller rejects it, or the leader
+//! sees a new partition epoch, after which it can no longer be applied.
 
 use std::time::Duration;
 
@@ -15,27 +17,27 @@ use super::leader::{IsrProposal, LeaderState, Proposed};
 use super::limits::{HAND_OVER_CLOSED_MAX, HAND_OVER_NEAR, HAND_OVER_PATIENCE};
 use super::progress::Progress;
 
-/// The next leader, as the present one proposes it.
+/// A leader's proposal of its successor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HandOver {
-    /// Who is to lead.
+    /// The broker that should become the leader.
     pub to: BrokerId,
-    /// End of the log: everything below is committed, and the next leader has it.
+    /// The log end offset. All records below it are committed and present on the successor.
     pub end: Offset,
 }
 
-/// How far a move is.
+/// The stage of a leadership transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
-    /// Producers are served until the others are near: they are to be sent away for a moment only.
+    /// Appends continue until the followers are nearly caught up, to keep the interruption short.
     Wanted,
-    /// Nothing more is appended.
+    /// Appends are stopped while the followers replicate the remaining records.
     Closed,
-    /// The next leader is proposed.
+    /// The successor has been proposed to the controller.
     Proposed,
 }
 
-/// A move that is under way.
+/// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Move {
     to: BrokerId,
@@ -44,14 +46,14 @@ pub(super) struct Move {
 }
 
 impl LeaderState {
-    /// Another replica is to lead.
+    /// Starts a transfer to `to`, unless one is already in progress.
     pub fn want_leader(&mut self, to: BrokerId, now: Duration) {
         if self.planned.is_none() {
             self.planned = Some(Move { to, stage: Stage::Wanted, since: now });
         }
     }
 
-    /// Nothing more is appended here; the first other replica in sync that is alive is to lead.
+    /// Stops appends immediately and starts a transfer to the first live in-sync follower, if there is one.
     pub fn leave(&mut self, now: Duration) {
         let heir = self.followers().iter().map(|follower| follower.broker).find(|broker| self.may_lead(*broker));
         if let Some(to) = heir.filter(|_| !self.is_closed()) {
@@ -59,13 +61,14 @@ impl LeaderState {
         }
     }
 
-    /// Whether producers are sent to whoever leads next.
+    /// Returns whether produce requests are rejected because of a leadership transfer.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.planned.is_some_and(|planned| planned.stage != Stage::Wanted)
     }
 
-    /// Takes a move a step on: called when an end has moved, and by the clock. Gives the proposal when it is due.
+    /// Advances the transfer, and returns the proposal when it is ready. Call this periodically and whenever an offset
+    /// advances.
     pub fn hand_over(&mut self, appended: Offset, now: Duration) -> Option<IsrProposal> {
         let planned = self.planned?;
         let waited = now.saturating_sub(planned.since);
@@ -75,14 +78,14 @@ impl LeaderState {
             }
             Stage::Wanted if waited < HAND_OVER_PATIENCE => return None,
             Stage::Closed if waited < HAND_OVER_CLOSED_MAX && self.may_lead(planned.to) => {}
-            // It leads on; the controller may want the same again.
+            // The transfer is aborted and this broker remains the leader. The controller may request it again.
             Stage::Wanted | Stage::Closed => {
                 self.planned = None;
                 return None;
             }
             Stage::Proposed => return None,
         }
-        // Where the bucket alone confirms, the next leader may be behind what is committed.
+        // In object ack mode, the successor may be behind the high watermark.
         let has_all = || self.progress(planned.to).and_then(Progress::end).is_some_and(|end| end >= appended);
         let is_committed = self.high_watermark() >= appended && has_all();
         if !(is_committed || is_planted(Planted::HandedOverEarly)) || self.is_isr_pending() {
@@ -93,7 +96,7 @@ impl LeaderState {
         Some(proposal)
     }
 
-    /// A proposal has ended: if it was that of a next leader, this one leads on.
+    /// Clears a proposed transfer that is no longer pending, so that this broker resumes appends.
     pub(super) fn settle_move(&mut self) {
         let is_open = self.pending.iter().any(|pending| matches!(pending.proposed, Proposed::Leader(_)));
         self.planned = self.planned.filter(|planned| planned.stage != Stage::Proposed || is_open);
@@ -104,7 +107,7 @@ impl LeaderState {
         self.isr().contains(&broker) && is_live(broker)
     }
 
-    /// Whether everything that is appended now will soon be committed.
+    /// Returns whether the replicas are close enough that all appended records will be committed soon.
     fn is_near(&self, to: BrokerId, now: Duration) -> bool {
         let is_near = |follower: &Progress| {
             let is_waited_for = match self.ack_rule().asks_replicas() {

@@ -1,10 +1,14 @@
-//! A led partition: in-sync replicas, high watermark, who may be acknowledged.
+//! The leader state of a partition: the ISR, the high watermark and acks=all.
 //!
-//! Pure. Path: stored ends (own writes, followers' fetches) → high watermark → acks=all and consumers.
-//! Rule: R11. High watermark = the smallest stored end over the largest ISR that may be committed, plus eligible joiners. Rule: R18: or,
-//! where objects confirm acks=all, the end of what stands in the bucket; the ISR then decides nothing. Rule: R19: or the smaller of both.
-//! Invariant: in one leader epoch the high watermark never falls, and never lies above the stored end of any member of
-//! the committed ISR, whichever of the proposed ISRs gets committed.
+//! This module performs no I/O. Local writes and follower fetches advance the high watermark, which releases acks=all
+//! responses and exposes records to consumers. How it is computed depends on the ack mode:
+//! - In `replica` mode, it is the minimum written offset over every replica that is in the ISR, is in a pending ISR, or
+//!   is eligible to join (R11).
+//! - In `object` mode, it is the end of the records in the bucket, and the ISR has no effect (R18).
+//! - During a switch between the modes, it is the smaller of the two (R19).
+//!
+//! The high watermark never decreases within a leader epoch. In `replica` mode it never exceeds the written offset of
+//! an ISR member, whichever pending ISR change is committed.
 
 use std::time::Duration;
 
@@ -18,71 +22,71 @@ use super::hand_over::{HandOver, Move};
 use super::limits::{ISR_CONFIRM_AFTER, PENDING_ISR_MAX};
 use super::progress::{FetchVerdict, HandedBy, Progress, Taken};
 
-/// What a leadership begins with.
+/// The initial state of a leader in a new leader epoch.
 #[derive(Clone, Debug)]
 pub struct Leadership {
-    /// This broker.
+    /// This broker's id.
     pub me: BrokerId,
-    /// Its registration.
+    /// This broker's broker epoch.
     pub my_epoch: BrokerEpoch,
-    /// The leadership.
+    /// The new leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// End of the log at its start.
+    /// The log end offset at the start of the leader epoch.
     pub epoch_start: Offset,
-    /// Version of the partition's record.
+    /// The version of the partition's metadata record.
     pub partition_epoch: PartitionEpoch,
-    /// Generation of the owner's state (R7).
+    /// The partition's generation, which identifies stale results (R7).
     pub generation: u64,
-    /// Assigned replicas, this broker among them.
+    /// The assigned replicas, including this broker.
     pub replicas: Vec<BrokerId>,
-    /// Committed in-sync replicas.
+    /// The ISR as committed by the controller.
     pub isr: Vec<BrokerId>,
-    /// Registrations of brokers that are neither fenced nor shutting down.
+    /// The brokers that are neither fenced nor shutting down, with their broker epochs.
     pub live: Vec<(BrokerId, BrokerEpoch)>,
-    /// `min.insync.replicas`.
+    /// The value of `min.insync.replicas`.
     pub min_insync: usize,
-    /// `replica.lag.time.max.ms`.
+    /// The value of `replica.lag.time.max.ms`.
     pub lag_max: Duration,
-    /// High watermark as this replica knew it.
+    /// The last high watermark known to this replica.
     pub high_watermark: Offset,
-    /// Stored end of the own log.
+    /// The written offset of the local log.
     pub stored: Offset,
-    /// What must have a record before acks=all is answered.
+    /// Where records must be written before acks=all is acknowledged.
     pub ack_rule: AckRule,
 }
 
-/// Whether something that was produced with acks=all may be answered.
+/// The status of an acks=all produce request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AcksAll {
-    /// Not all in-sync replicas have it.
+    /// The high watermark has not reached the records yet.
     Waiting,
-    /// They have it.
+    /// The records are committed and can be acknowledged.
     Ready,
-    /// They have it, and are too few by now: NOT_ENOUGH_REPLICAS_AFTER_APPEND 20.
+    /// The records are committed, but the ISR has shrunk below the minimum: `NOT_ENOUGH_REPLICAS_AFTER_APPEND` (20).
     TooFew,
 }
 
-/// A change of the ISR to be proposed by AlterPartition.
+/// A partition change to send to the controller in an AlterPartition request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IsrProposal {
-    /// Leadership under which it is proposed.
+    /// The leader epoch in which the change is proposed.
     pub leader_epoch: LeaderEpoch,
-    /// Partition epoch it builds on; the controller refuses any other.
+    /// The partition epoch on which the change is based. The controller rejects the change if it is outdated.
     pub partition_epoch: PartitionEpoch,
-    /// The new members, ascending, with their registrations.
+    /// The proposed ISR in ascending order, with broker epochs.
     pub isr: Vec<(BrokerId, BrokerEpoch)>,
-    /// What is wanted.
+    /// The kind of change.
     pub proposed: Proposed,
 }
 
-/// What a leader wants of the controller.
+/// The kind of change that a leader proposes to the controller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Proposed {
-    /// These members.
+    /// Set the ISR.
     Members,
-    /// Another one of them as the leader.
+    /// Transfer leadership to another ISR member.
     Leader(HandOver),
-    /// Others to confirm acks=all.
+    /// Switch the ack mode.
     Ack(AckSwitch),
 }
 
@@ -94,7 +98,7 @@ pub(super) struct PendingIsr {
     pub(super) since: Duration,
 }
 
-/// State of one leadership.
+/// The state of a leader in one leader epoch.
 #[derive(Clone, Debug)]
 pub struct LeaderState {
     me: BrokerId,
@@ -105,7 +109,7 @@ pub struct LeaderState {
     generation: u64,
     isr: Vec<BrokerId>,
     pub(super) pending: Vec<PendingIsr>,
-    /// A planned move of this leadership.
+    /// The leadership transfer in progress, if any.
     pub(super) planned: Option<Move>,
     followers: Vec<Progress>,
     min_insync: usize,
@@ -116,13 +120,13 @@ pub struct LeaderState {
 }
 
 impl LeaderState {
-    /// Begins a leadership. Nothing is known of any follower's end, so the high watermark stands still until all members of the
-    /// ISR have fetched.
+    /// Creates the state for a new leader epoch. Follower offsets start out unknown, so the high watermark does not
+    /// advance until every ISR member has fetched.
     #[must_use]
     pub fn new(leadership: Leadership, now: Duration) -> Self {
         let me = leadership.me;
-        assert!(leadership.isr.contains(&me), "a leader is in the ISR");
-        assert!(leadership.replicas.contains(&me), "a leader is a replica");
+        assert!(leadership.isr.contains(&me), "leader must be in the ISR");
+        assert!(leadership.replicas.contains(&me), "leader must be an assigned replica");
         let mut state = Self {
             me,
             my_epoch: leadership.my_epoch,
@@ -138,7 +142,7 @@ impl LeaderState {
             lag_max: leadership.lag_max,
             stored: leadership.stored,
             ack_rule: leadership.ack_rule,
-            // After a power loss the log may be shorter than what a checkpoint remembers.
+            // After a power loss, the log may end below the checkpointed high watermark.
             high_watermark: leadership.high_watermark.min(leadership.stored),
         };
         state.set_replicas(&leadership.replicas, now);
@@ -149,94 +153,100 @@ impl LeaderState {
         state
     }
 
-    /// The leadership.
+    /// Returns the current leader epoch.
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.leader_epoch
     }
 
-    /// End of the log at its start.
+    /// Returns the log end offset at the start of the leader epoch.
     #[must_use]
     pub fn epoch_start(&self) -> Offset {
         self.epoch_start
     }
 
-    /// Generation of the owner's state.
+    /// Returns the partition generation of this state.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Committed in-sync replicas, ascending.
+    /// Returns the committed ISR in ascending order.
     #[must_use]
     pub fn isr(&self) -> &[BrokerId] {
         &self.isr
     }
 
-    /// Stored end of the own log.
+    /// Returns the written offset of the local log.
     #[must_use]
     pub fn stored(&self) -> Offset {
         self.stored
     }
 
-    /// What is committed: consumers read below it.
+    /// Returns the offset below which records are committed and visible to consumers.
     #[must_use]
     pub fn high_watermark(&self) -> Offset {
         self.high_watermark
     }
 
-    /// Every replica but this one.
+    /// Returns the progress of every assigned replica other than this one.
     #[must_use]
     pub fn followers(&self) -> &[Progress] {
         &self.followers
     }
 
-    /// What is known of one follower.
+    /// Returns the progress of one follower.
     #[must_use]
     pub fn progress(&self, broker: BrokerId) -> Option<&Progress> {
         self.followers.iter().find(|follower| follower.broker == broker)
     }
 
-    /// Smallest log start over this replica (`own`) and the followers that are alive: what DeleteRecords waits for.
+    /// Returns the smallest log start offset of this replica (`own`) and the live followers. DeleteRecords waits for it
+    /// to advance.
     #[must_use]
     pub fn low_watermark(&self, own: Offset) -> Offset {
         let alive = self.followers.iter().filter(|follower| follower.registered.is_some());
         alive.map(|follower| follower.log_start().unwrap_or(Offset::ZERO)).fold(own, Offset::min)
     }
 
-    /// A write was completed. Returns the high watermark if it moved.
+    /// Records a completed local write. Returns the high watermark if it advanced.
     pub fn on_stored(&mut self, stored: Offset, now: Duration) -> Option<Offset> {
-        assert!(stored >= self.stored, "a leader's stored end does not fall: {stored} after {}", self.stored);
+        assert!(stored >= self.stored, "leader's written offset must not decrease: {stored} after {}", self.stored);
         self.stored = stored;
         self.advance(now)
     }
 
-    /// Everything below `end` stands in the bucket, and so does all that was put before it. Returns the high watermark if it moved.
+    /// Records that all records below `end`, and all earlier objects in the WAL stream, are in the bucket. Returns the
+    /// high watermark if it advanced.
     pub fn on_in_bucket(&mut self, end: Offset, now: Duration) -> Option<Offset> {
         let before = self.ack_rule.in_bucket();
         assert!(
             before.is_some_and(|before| before <= end),
-            "what stands in the bucket stays there: {end} after {before:?}"
+            "uploaded offset must not decrease: {end} after {before:?}"
         );
         self.ack_rule = self.ack_rule.reached(end);
         self.advance(now)
     }
 
-    /// What must have a record before acks=all is answered.
+    /// Returns where records must be written before acks=all is acknowledged.
     #[must_use]
     pub fn ack_rule(&self) -> AckRule {
         self.ack_rule
     }
 
-    /// Others are asked from now on. Returns the high watermark if it moved.
+    /// Changes the ack rule. Returns the high watermark if it advanced.
     pub fn set_ack_rule(&mut self, ack_rule: AckRule, now: Duration) -> Option<Offset> {
         self.ack_rule = ack_rule;
         self.advance(now)
     }
 
-    /// Takes the state that a checked fetch reports, unless it is stale (Rule: R11).
+    /// Updates a follower's progress from a validated fetch, unless the fetch is stale (R11).
     pub fn on_follower_fetch(&mut self, fetch: &CheckedFetch, now: Duration) -> FetchVerdict {
-        assert_eq!(fetch.fetch().leader_epoch, Some(self.leader_epoch), "a checked fetch is of this leadership");
+        assert_eq!(
+            fetch.fetch().leader_epoch,
+            Some(self.leader_epoch),
+            "fetch must have been validated in this leader epoch"
+        );
         let (broker, stored) = (fetch.fetch().broker, self.stored);
         let Some(follower) = self.followers.iter_mut().find(|follower| follower.broker == broker) else {
             return FetchVerdict::NotAReplica;
@@ -247,8 +257,8 @@ impl LeaderState {
         }
     }
 
-    /// A fetch was answered: the follower was given everything below the offset. Ignored if a younger fetch of that follower
-    /// was seen meanwhile.
+    /// Records that a fetch response covered everything below `next`. Ignored if the follower has sent a newer fetch
+    /// since.
     pub fn on_handed(&mut self, broker: BrokerId, place: FetchPlace, (next, by): (Offset, HandedBy), now: Duration) {
         let follower = self.followers.iter_mut().find(|follower| follower.broker == broker);
         if let Some(follower) = follower.filter(|follower| follower.place() == Some(place)) {
@@ -256,20 +266,23 @@ impl LeaderState {
         }
     }
 
-    /// What the metadata says of a broker: its registration, or `None` when it is fenced, shutting down or gone.
+    /// Updates a follower's broker epoch from the cluster metadata. `None` means that it is fenced, shutting down or
+    /// unregistered.
     pub fn on_broker_change(&mut self, broker: BrokerId, registered: Option<BrokerEpoch>) {
         if let Some(follower) = self.followers.iter_mut().find(|follower| follower.broker == broker) {
             follower.registered = registered;
         }
     }
 
-    /// The partition's record changed, same leader epoch. Ends every pending proposal: each was built on an older partition
-    /// epoch, so it is either this change or will be refused. Returns the high watermark if it moved.
+    /// Applies a new partition record with the same leader epoch. Returns the high watermark if it advanced.
+    ///
+    /// This clears all pending proposals. Each was based on an older partition epoch, so it either caused this change
+    /// or will be rejected.
     pub fn on_partition_change(&mut self, change: PartitionChange, now: Duration) -> Option<Offset> {
         if change.partition_epoch <= self.partition_epoch {
             return None;
         }
-        assert!(change.isr.contains(&self.me), "a leader stays in the ISR while it leads");
+        assert!(change.isr.contains(&self.me), "leader must remain in the ISR");
         self.partition_epoch = change.partition_epoch;
         self.isr = sorted(change.isr);
         self.pending.clear();
@@ -278,31 +291,33 @@ impl LeaderState {
         self.advance(now)
     }
 
-    /// `min.insync.replicas` changed.
+    /// Applies a new `min.insync.replicas`. Returns the high watermark if it advanced.
     pub fn set_min_insync(&mut self, min_insync: usize, now: Duration) -> Option<Offset> {
         self.min_insync = min_insync;
         self.advance(now)
     }
 
-    /// Time passed: a joiner that everything waited for may have fallen behind. Returns the high watermark if it moved.
+    /// Re-evaluates the high watermark, which may have been waiting for an ISR candidate that has since fallen behind.
+    /// Returns it if it advanced.
     pub fn on_time(&mut self, now: Duration) -> Option<Offset> {
         self.advance(now)
     }
 
-    /// Whether acks=all may be appended at all; `false`: NOT_ENOUGH_REPLICAS 19.
+    /// Returns whether an acks=all append is allowed. If not, it fails with `NOT_ENOUGH_REPLICAS` (19).
     #[must_use]
     pub fn has_enough_replicas(&self) -> bool {
         self.spare_replicas().is_none_or(|spare| spare >= 0)
     }
 
-    /// Members of the ISR beyond those that acks=all needs; below 0 if there are too few. `None` if it needs none.
+    /// Returns the ISR size minus the size that acks=all requires, which is negative below the minimum. Returns `None`
+    /// if acks=all does not wait for replicas.
     #[must_use]
     pub fn spare_replicas(&self) -> Option<isize> {
         let needed = self.min_insync.min(self.followers.len() + 1);
         self.ack_rule.asks_replicas().then(|| self.isr.len().cast_signed() - needed.cast_signed())
     }
 
-    /// Whether everything below `end` may be acknowledged to acks=all.
+    /// Returns the status of an acks=all request whose records end at `end`.
     #[must_use]
     pub fn acks_all(&self, end: Offset) -> AcksAll {
         match self.high_watermark >= end {
@@ -312,13 +327,14 @@ impl LeaderState {
         }
     }
 
-    /// Members that fell behind for longer than the lag time are to leave. `None` while a proposal is pending.
+    /// Proposes removing the followers that have lagged for longer than `replica.lag.time.max.ms`. Returns `None` if
+    /// there are none or a proposal is pending.
     pub fn isr_shrink(&mut self, now: Duration) -> Option<IsrProposal> {
         let (stored, lag_max) = (self.stored, self.lag_max);
         let stays = |broker: &BrokerId| {
             *broker == self.me || self.progress(*broker).is_some_and(|f| f.is_caught_up(stored, now, lag_max))
         };
-        // As at nearly every look, of which there are ten a second for each partition.
+        // Avoid allocating in the common case, because this runs ten times a second for each partition.
         if self.isr.iter().all(stays) {
             return None;
         }
@@ -326,8 +342,8 @@ impl LeaderState {
         self.propose(members, now)
     }
 
-    /// Followers that reached the high watermark and the start of this epoch, and are alive under the registration by which
-    /// they fetch, are to join. `None` while a proposal is pending.
+    /// Proposes adding the followers that have reached both the high watermark and the start of this epoch, and that
+    /// fetch with their current broker epoch. Returns `None` if there are none or a proposal is pending.
     pub fn isr_expand(&mut self, now: Duration) -> Option<IsrProposal> {
         let goal = self.high_watermark.max(self.epoch_start);
         let joins = |follower: &&Progress| {
@@ -342,8 +358,8 @@ impl LeaderState {
         self.propose(self.isr.iter().copied().chain(joiners).collect(), now)
     }
 
-    /// A pending proposal again, for when its answer was lost: the latest whose members are all alive. Whether it was applied
-    /// shows only in a partition epoch.
+    /// Returns the latest pending proposal whose members are all alive, to resend after a lost response. Only a new
+    /// partition epoch shows whether it was applied.
     pub fn isr_retry(&mut self) -> Option<IsrProposal> {
         let candidates = self.pending.iter().enumerate().rev();
         let (place, proposal) =
@@ -352,8 +368,8 @@ impl LeaderState {
         Some(proposal)
     }
 
-    /// The committed ISR itself as a proposal: it changes nothing but the partition epoch, and so ends proposals whose fate is
-    /// unknown for longer than [`ISR_CONFIRM_AFTER`]. `None` if there are none.
+    /// Proposes the unchanged ISR if a proposal has been unresolved for longer than [`ISR_CONFIRM_AFTER`]. This bumps
+    /// the partition epoch, which resolves all pending proposals.
     pub fn isr_confirm(&mut self, now: Duration) -> Option<IsrProposal> {
         let overdue = self.pending.last().is_some_and(|last| now.saturating_sub(last.since) > ISR_CONFIRM_AFTER);
         if !overdue || self.pending.len() >= PENDING_ISR_MAX {
@@ -362,8 +378,8 @@ impl LeaderState {
         self.propose_beside(Proposed::Members, now)
     }
 
-    /// The controller refused a proposal for good (not: it could not be reached). That ends it only if it was sent once; of
-    /// two copies the other one may still be applied (Rule: R11).
+    /// Handles the controller's definitive rejection of a proposal, as opposed to a network failure. A proposal that
+    /// was sent more than once stays pending, because another copy may still be applied (R11).
     pub fn on_refused(&mut self, proposal: &IsrProposal, now: Duration) -> Option<Offset> {
         if proposal.partition_epoch != self.partition_epoch || proposal.leader_epoch != self.leader_epoch {
             return None;
@@ -375,7 +391,7 @@ impl LeaderState {
         self.advance(now)
     }
 
-    /// Whether a proposal waits for its partition epoch.
+    /// Returns whether a proposal is waiting for a new partition epoch.
     #[must_use]
     pub fn is_isr_pending(&self) -> bool {
         !self.pending.is_empty()
@@ -391,7 +407,7 @@ impl LeaderState {
         Some(proposal)
     }
 
-    /// Proposes no other ISR than this one: what is proposed is taken only if it still stands.
+    /// Proposes a change together with the current ISR, so that it is applied only if the ISR is still the same.
     pub(super) fn propose_beside(&mut self, proposed: Proposed, now: Duration) -> Option<IsrProposal> {
         let members = self.isr.clone();
         let proposal = self.proposal(&members)?;
@@ -399,7 +415,8 @@ impl LeaderState {
         Some(IsrProposal { proposed, ..proposal })
     }
 
-    /// `None` if the registration of a member is not known: it is fenced, and the controller is about to remove it.
+    /// Builds a proposal for `members`. Returns `None` if one of them is fenced, since the controller is about to
+    /// remove it.
     pub(super) fn proposal(&self, members: &[BrokerId]) -> Option<IsrProposal> {
         let with_epoch = |broker: &BrokerId| {
             let epoch = if *broker == self.me { Some(self.my_epoch) } else { self.progress(*broker)?.registered };
@@ -420,7 +437,7 @@ impl LeaderState {
         }
     }
 
-    /// Whether the high watermark waits for this follower.
+    /// Returns whether the high watermark must wait for this follower.
     fn counts(&self, follower: &Progress, now: Duration) -> bool {
         let broker = follower.broker;
         if is_planted(Planted::PendingMemberIgnored) {
@@ -432,7 +449,8 @@ impl LeaderState {
         may_be_member || joins_soon()
     }
 
-    /// What this replica and all that are waited for have stored. `None`: of one of them nothing is known in this epoch.
+    /// Returns the minimum written offset of this replica and all followers that the high watermark waits for. Returns
+    /// `None` if one of them has not fetched in this epoch.
     pub(super) fn held_by_replicas(&self, now: Duration) -> Option<Offset> {
         let mut counted = self.followers.iter().filter(|follower| self.counts(follower, now));
         counted.try_fold(self.stored, |held, follower| Some(held.min(follower.end()?)))
@@ -442,7 +460,7 @@ impl LeaderState {
         if !self.has_enough_replicas() {
             return None;
         }
-        // Not above what is stored here: whatever is served is read from this log.
+        // Cap at the local written offset, because consumers are served from this log.
         let mut reached = self.ack_rule.in_bucket().map_or(self.stored, |end| end.min(self.stored));
         if self.ack_rule.asks_replicas() {
             reached = reached.min(self.held_by_replicas(now)?);
@@ -455,14 +473,14 @@ impl LeaderState {
     }
 }
 
-/// The partition's record as the metadata has it now.
+/// The updated fields of a partition's metadata record.
 #[derive(Clone, Debug)]
 pub struct PartitionChange {
-    /// Its version.
+    /// The version of the record.
     pub partition_epoch: PartitionEpoch,
-    /// Committed in-sync replicas.
+    /// The ISR as committed by the controller.
     pub isr: Vec<BrokerId>,
-    /// Assigned replicas.
+    /// The assigned replicas, including the leader.
     pub replicas: Vec<BrokerId>,
 }
 

@@ -1,12 +1,23 @@
-//! Replication as rules: who holds what, what is committed, what a replica gets, what it does with it.
+//! The replication protocol as state machines: what is committed, what each replica is sent, and what it appends.
 //!
-//! Path: a follower's Fetch → [`fetch_table`] knows what it leaves out → [`fetch_plan`] checks it → [`leader`] takes its state ([`progress`]) and moves the high
-//! watermark, and gives its place to another by [`hand_over`] ([`ack_switch`]: who confirms acks=all changes) → [`fetch_plan`] decides references ([`wal_index`], with `old_slices`, as far as [`read_ahead`] allows) or bytes ([`upload`] knows how far the bucket is) → the
-//! follower's [`follower`] decides what to append, [`truncation`] where two logs part, [`breaker`] and [`get_trouble`]
-//! when to ask for bytes instead. [`read_replica`] sends consumers to followers, [`copies`] to brokers that are assigned to nothing.
-//! Reading order: as listed.
+//! Nothing here performs I/O or reads a clock. Callers pass the time as a duration since broker start. The rules cited
+//! as R1 to R26 are defined in `docs/design/invariants.md`.
 //!
-//! Everything here is pure: time comes in as the duration since the broker's start, and nothing is read or sent.
+//! # Leader
+//! - [`fetch_session`] expands an incremental replica fetch.
+//! - [`fetch_plan`] validates the fetch and chooses between object references and direct replication. It consults
+//!   [`wal_index`] for uploaded slices, [`upload`] for pending uploads, and [`read_ahead`] for lagging followers.
+//! - [`leader`] tracks each follower's [`progress`] and maintains the ISR and the high watermark.
+//! - [`leadership_transfer`] moves leadership, and [`ack_switch`] changes the ack mode.
+//!
+//! # Follower
+//! - [`follower`] orders the fetched data for appending.
+//! - [`truncation`] finds where the log diverges from the leader's.
+//! - [`get_retry`] and [`breaker`] decide when to fall back to direct replication.
+//!
+//! # Consumers
+//! - [`follower_fetching`] redirects consumers to followers in their rack.
+//! - [`read_replicas`] redirects them to brokers that copy a partition without being assigned to it.
 
 pub mod ack_switch;
 pub mod breaker;

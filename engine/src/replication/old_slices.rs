@@ -1,16 +1,19 @@
-//! Slices that were published a while ago, in one or two bytes each: for followers that were away.
+//! The compact tier of the WAL index, which stores older slices in one or two bytes each for followers that were
+//! offline.
 //!
-//! Pure. Path: a slice leaves the exact part of [`super::wal_index::WalIndex`] → [`OldSlices::insert`] → [`OldSlices::slices_from`].
+//! This module performs no I/O. Slices evicted from the exact tier of [`super::wal_index::WalIndex`] enter through
+//! [`CompactSlices::insert`] and are read with [`CompactSlices::slices_from`].
 //!
-//! A slice mostly begins where the one before it ended, and lies in the next object. So a partition keeps stretches of such slices,
-//! and of each slice only what cannot be told from the one before:
+//! A slice usually starts where the previous one ended and lies in the next object. Each partition therefore stores
+//! blocks of contiguous slices, delta-encoded as:
 //! ```text
-//! records × 2 + (1 if it skips objects), uvarint · how many it skips, if it does, uvarint
+//! uvarint  record count * 2 + (1 if objects are skipped)
+//! uvarint  number of skipped objects, present only if there are any
 //! ```
-//! What a reference says of an object stands once for all partitions, in [`OldObjects`].
-//! What is lost: where in its object a slice lies, so that followers read these objects whole; and its length, for which the mean of
-//! its stretch stands.
-//! Invariant: slices of one partition do not overlap. One whose object was forgotten is forgotten with it.
+//! Object metadata is stored once for all partitions, in [`CompactObjects`]. A slice's position in its object is not
+//! kept, so followers read the whole object. Its length is approximated by the mean of its block.
+//!
+//! The slices of a partition never overlap, and evicting an object also evicts its slices.
 
 use std::collections::VecDeque;
 use std::iter::from_fn;
@@ -22,25 +25,26 @@ use sakia_remote::ObjectReference;
 
 use super::wal_index::IndexedSlice;
 
-/// Room for the slices of one stretch. At the bound the next one begins: a search reads half a stretch.
+/// The encoded size of a block of slices. It bounds lookups, which decode half a block on average.
 const STRETCH_BYTES: usize = 256;
 
-/// Most bytes of a slice: two numbers of 64 bits.
+/// The maximum encoded size of a slice: two 64-bit varints.
 const SLICE_BYTES_MAX: usize = 20;
 
-/// How far back from the newest one an object is looked for. One further back, whose PUT took long, is kept a second time.
+/// How many recent objects are searched for an existing entry. An older object, whose PUT was slow, gets a second
+/// entry.
 const NEWEST_OBJECTS: usize = 64;
 
-/// What references to the objects of this broker say, for all partitions of a shard.
+/// Metadata of the objects written by this broker, shared by all partitions of a shard.
 #[derive(Debug)]
 pub(super) struct OldObjects {
     me: BrokerId,
-    /// The last one that came. Bucket and stream are those of all others (Rule: R13).
+    /// The most recently added object. All other entries share its bucket and WAL stream (R13).
     newest: Option<ObjectReference>,
-    /// Number of the first one in line. They are numbered from 1 on as they come.
+    /// The number of the oldest entry. Entries are numbered from 1 in insertion order.
     first: u64,
     line: VecDeque<OldObject>,
-    /// Stretches of all partitions, as they were last counted, and those that began since.
+    /// The number of blocks in all partitions: the last full count plus the blocks created since.
     pub(super) stretches: usize,
 }
 
@@ -50,43 +54,44 @@ struct OldObject {
     object_length: u32,
     manifest_length: u32,
     manifest_crc32c: u32,
-    /// When it was published, in whole seconds.
+    /// The publication time, in whole seconds since broker start.
     seconds: u32,
 }
 
 impl OldObjects {
-    /// Nothing yet. Only leaders hand out references, and only to what they wrote: others' objects are not kept.
+    /// Creates an empty table. It holds only this broker's objects, because a leader refers only to objects that it
+    /// wrote.
     pub(super) fn new(me: BrokerId) -> Self {
         Self { me, newest: None, first: 1, line: VecDeque::new(), stretches: 0 }
     }
 
-    /// How many there are.
+    /// Returns the number of objects.
     pub(super) fn count(&self) -> usize {
         self.line.len()
     }
 
-    /// Bytes of all objects and stretches.
+    /// Returns the memory used by all objects and blocks.
     pub(super) fn bytes(&self) -> usize {
         self.line.len() * size_of::<OldObject>() + self.stretches * (size_of::<Stretch>() + STRETCH_BYTES)
     }
 
-    /// How many were published before `before`, or in the same second.
+    /// Returns the number of objects published before `before` or in the same second.
     pub(super) fn older_than(&self, before: Duration) -> usize {
         self.line.iter().take_while(|object| u64::from(object.seconds) <= before.as_secs()).count()
     }
 
-    /// Forgets so many, the oldest first.
+    /// Evicts the oldest `count` objects.
     pub(super) fn forget(&mut self, count: usize) {
         let count = count.min(self.line.len());
         self.line.drain(..count);
         self.first += u64::try_from(count).expect("usize fits u64");
     }
 
-    /// Number of an object, above `after`. It gets one if it has none.
+    /// Returns an entry number greater than `after` for an object, adding an entry if there is none.
     fn number(&mut self, object: ObjectReference, after: u64, at: Duration) -> u64 {
         let goes_on = |newest: ObjectReference| newest.bucket == object.bucket && newest.stream() == object.stream();
         if !self.newest.is_some_and(goes_on) {
-            // The broker has registered anew, so its leaderships are new ones: what it wrote before comes as bytes.
+            // The broker has re-registered and leads in new epochs, so its earlier objects are never referenced again.
             self.forget(self.line.len());
         }
         self.newest = Some(object);
@@ -109,7 +114,7 @@ impl OldObjects {
         self.first + u64::try_from(self.line.len()).expect("usize fits u64") - 1
     }
 
-    /// `None`: it was forgotten.
+    /// Returns the reference for an entry number, or `None` if the entry was evicted.
     fn reference(&self, number: u64) -> Option<ObjectReference> {
         let place = usize::try_from(number.checked_sub(self.first)?).ok()?;
         let OldObject { sequence, object_length, manifest_length, manifest_crc32c, .. } = *self.line.get(place)?;
@@ -117,20 +122,21 @@ impl OldObjects {
     }
 }
 
-/// Old slices of one partition.
+/// The compactly encoded slices of one partition.
 #[derive(Default, Debug)]
 pub(super) struct OldSlices {
-    /// By base, ascending.
+    /// Sorted by base offset.
     stretches: VecDeque<Stretch>,
 }
 
 impl OldSlices {
-    /// Offset after the last one.
+    /// Returns the offset after the last slice.
     pub(super) fn end(&self) -> Offset {
         self.stretches.back().map_or(Offset::ZERO, |last| last.next)
     }
 
-    /// Takes a slice that was published at `at`, and says whether it did: not if some of it is known, nor from another broker's object.
+    /// Inserts a slice that was published at time `at`. Returns `false` if it overlaps an existing slice or belongs to
+    /// another broker's object.
     pub(super) fn insert(&mut self, slice: &IndexedSlice, objects: &mut OldObjects, at: Duration) -> bool {
         let place = self.stretches.partition_point(|stretch| stretch.base < slice.base);
         let before = place.checked_sub(1);
@@ -151,14 +157,14 @@ impl OldSlices {
         true
     }
 
-    /// Those that reach over `from`, in the order of their offsets.
+    /// Iterates over the slices that end after `from`, in offset order.
     pub(super) fn slices_from(&self, from: Offset, objects: &OldObjects) -> impl Iterator<Item = IndexedSlice> {
         let first = self.stretches.partition_point(|stretch| stretch.next <= from);
         let slices = self.stretches.range(first..).flat_map(move |stretch| stretch.slices(objects));
         slices.skip_while(move |slice| slice.next <= from)
     }
 
-    /// Drops stretches of which all objects were forgotten, and says how many are left.
+    /// Removes the blocks whose objects have all been evicted, and returns the number of remaining blocks.
     pub(super) fn drop_forgotten(&mut self, objects: &OldObjects) -> usize {
         while self.stretches.front().is_some_and(|first| first.last < objects.first) {
             self.stretches.pop_front();
@@ -166,7 +172,8 @@ impl OldSlices {
         self.stretches.len()
     }
 
-    /// Forgets what reaches over `end`, by whole stretches: nobody is sent references to what is left of a leadership that ended.
+    /// Removes every block that extends past `end`. Dropping whole blocks is safe, because slices of a past leader
+    /// epoch are never referenced.
     pub(super) fn cut_end(&mut self, end: Offset) {
         while self.stretches.back().is_some_and(|last| last.next > end) {
             self.stretches.pop_back();
@@ -174,19 +181,19 @@ impl OldSlices {
     }
 }
 
-/// Slices of one leader epoch, without a gap between them.
+/// A block of contiguous slices in one leader epoch.
 #[derive(Debug)]
 struct Stretch {
     leader_epoch: LeaderEpoch,
     count: u32,
     base: Offset,
     next: Offset,
-    /// Number below that of the first object.
+    /// The entry number preceding that of the first slice's object.
     before: u64,
-    /// Number of the last object.
+    /// The entry number of the last slice's object.
     last: u64,
     raw_bytes: u64,
-    /// The slices, as drawn above.
+    /// The slices, encoded as described in the module documentation.
     codes: Vec<u8>,
 }
 
@@ -213,9 +220,9 @@ impl Stretch {
     }
 
     fn push(&mut self, slice: &IndexedSlice, number: u64) {
-        assert!(number > self.last, "objects of a stretch ascend");
-        let records = slice.next.since(self.next).expect("a slice ends behind its base").get();
-        let records = u64::try_from(records).expect("distances are not negative");
+        assert!(number > self.last, "object numbers must increase within a block");
+        let records = slice.next.since(self.next).expect("slice must end after its base offset").get();
+        let records = u64::try_from(records).expect("record count is non-negative");
         let skipped = number - self.last - 1;
         put(&mut self.codes, records * 2 + u64::from(skipped > 0));
         if skipped > 0 {
@@ -227,17 +234,18 @@ impl Stretch {
         self.raw_bytes += u64::from(slice.raw_length);
     }
 
-    /// Its slices whose objects are known.
+    /// Decodes the slices whose objects have not been evicted.
     fn slices(&self, objects: &OldObjects) -> impl Iterator<Item = IndexedSlice> {
         let (leader_epoch, mean) = (self.leader_epoch, self.raw_bytes / u64::from(self.count));
-        let raw_length = u32::try_from(mean).expect("a mean of numbers of 32 bits");
+        let raw_length = u32::try_from(mean).expect("mean of u32 values fits in u32");
         let (mut codes, mut number, mut next) = (self.codes.iter(), self.before, self.base);
         let slices = from_fn(move || {
             let code = take(&mut codes)?;
             let skipped = if code % 2 == 1 { take(&mut codes)? } else { 0 };
             number += skipped + 1;
             let base = next;
-            next = base.advance(OffsetDelta::new(i64::try_from(code / 2).expect("it was a distance of offsets")));
+            next = base
+                .advance(OffsetDelta::new(i64::try_from(code / 2).expect("value was encoded from an offset delta")));
             Some(objects.reference(number).map(|object| IndexedSlice {
                 object,
                 start: object.head_length(),
@@ -252,16 +260,16 @@ impl Stretch {
     }
 }
 
-/// Appends a number, seven bits a byte, the lowest first.
+/// Appends an unsigned varint: seven bits per byte, least significant first.
 fn put(codes: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
-        codes.push(u8::try_from(number & 0x7f).expect("seven bits") | 0x80);
+        codes.push(u8::try_from(number & 0x7f).expect("seven bits fit in u8") | 0x80);
         number >>= 7;
     }
-    codes.push(u8::try_from(number).expect("seven bits"));
+    codes.push(u8::try_from(number).expect("seven bits fit in u8"));
 }
 
-/// Takes the next number; `None` at the end.
+/// Decodes the next unsigned varint, or returns `None` at the end of the input.
 fn take(codes: &mut Iter<'_, u8>) -> Option<u64> {
     let (mut number, mut shift) = (0, 0);
     for code in codes {

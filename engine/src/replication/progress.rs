@@ -1,9 +1,10 @@
-//! What a leader knows of one follower, and how a fetch changes it.
+//! The leader's view of one follower's replication progress.
 //!
-//! Pure. Path: checked fetch → [`Progress::take`] → `leader.rs` moves the high watermark.
-//! Invariant: registration and session never go back (Rule: R11): a fetch that was overtaken by a younger one, or that
-//! comes from a process that is gone, changes nothing.
-//! Invariant: `caught_up` never lies after the moment at which the follower really held everything (Rule: R10).
+//! This module performs no I/O. Each validated fetch updates the progress, and `leader` derives the high watermark from
+//! it.
+//!
+//! The broker epoch and fetch session never go backwards, so a reordered fetch or one from a dead process is ignored
+//! (R11). The last caught-up time is never later than a time at which the follower really was caught up (R10).
 
 use std::time::Duration;
 
@@ -13,50 +14,51 @@ use sakia_remote::wal_tag::FetchPlace;
 
 use super::fetch_plan::CheckedFetch;
 
-/// What became of a fetch's state.
+/// The outcome of applying a fetch to the leader state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FetchVerdict {
-    /// Taken; the high watermark if it moved.
+    /// The fetch was applied. Contains the high watermark if it advanced.
     Taken { high_watermark: Option<Offset> },
-    /// Overtaken: from an older process of that broker, or older than a fetch seen before. Nothing changed.
+    /// The fetch was ignored, because it has an older broker epoch or precedes a fetch that was already applied.
     Stale,
-    /// The broker is not a replica of this partition.
+    /// The fetching broker is not a replica of this partition.
     NotAReplica,
 }
 
-/// How something was given to a follower.
+/// How records were sent to a follower.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HandedBy {
-    /// As references: the follower reads the bucket.
+    /// As object references, which the follower reads from the bucket.
     Reference,
-    /// As record bytes.
+    /// As record batches in the fetch response.
     Bytes,
 }
 
-/// What was given and has not come back as a stored end yet.
+/// Records that were sent to a follower but are not yet covered by its fetch offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Handed {
-    /// First offset not given yet.
+    /// The first offset that has not been sent.
     pub next: Offset,
-    /// How the last part was given.
+    /// How the most recent records were sent.
     pub by: HandedBy,
-    /// When the first part of it was given, or when the follower's end last grew.
+    /// When the first of these records was sent, or when the follower's offset last advanced.
     pub at: Duration,
 }
 
-/// The one mark of R10: the leader's stored end at some earlier fetch.
+/// The leader's written offset at the time of an earlier fetch. A follower that reaches it was caught up at that time
+/// (R10).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Mark {
     offset: Offset,
     time: Duration,
 }
 
-/// One follower, as its leader sees it in this leader epoch.
+/// The progress of one follower in the current leader epoch.
 #[derive(Clone, Debug)]
 pub struct Progress {
-    /// Which broker.
+    /// The follower's broker id.
     pub broker: BrokerId,
-    /// The registration under which the metadata knows it; `None`: fenced, shutting down or unknown.
+    /// The follower's broker epoch in the cluster metadata, or `None` if it is fenced, shutting down or unregistered.
     pub registered: Option<BrokerEpoch>,
     broker_epoch: Option<BrokerEpoch>,
     place: Option<FetchPlace>,
@@ -69,8 +71,8 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// A follower of whom nothing is known yet. Members of the ISR begin as caught up at `now`, as in Kafka: a new leader
-    /// gives them one lag time to report.
+    /// Creates the progress of a follower that has not fetched yet. As in Kafka, ISR members start out as caught up,
+    /// which gives them `replica.lag.time.max.ms` to fetch from the new leader.
     #[must_use]
     pub(super) fn unknown(broker: BrokerId, caught_up: Option<Duration>) -> Self {
         Self {
@@ -87,45 +89,45 @@ impl Progress {
         }
     }
 
-    /// Stored end; `None` before its first fetch in this leader epoch.
+    /// Returns the follower's written offset, or `None` before its first fetch in this leader epoch.
     #[must_use]
     pub fn end(&self) -> Option<Offset> {
         self.end
     }
 
-    /// First offset of its log.
+    /// Returns the follower's log start offset.
     #[must_use]
     pub fn log_start(&self) -> Option<Offset> {
         self.log_start
     }
 
-    /// Until when it certainly held everything that was stored here.
+    /// Returns the last time at which the follower is known to have had everything that the leader had written.
     #[must_use]
     pub fn caught_up(&self) -> Option<Duration> {
         self.caught_up
     }
 
-    /// What was given and is not stored there yet.
+    /// Returns the records that were sent to the follower but that it has not written yet.
     #[must_use]
     pub fn handed(&self) -> Option<Handed> {
         self.handed
     }
 
-    /// The registration under which it fetches, if that is the one that the metadata knows (KIP-903).
+    /// Returns the follower's broker epoch if its fetches and the cluster metadata agree on it (KIP-903).
     #[must_use]
     pub fn live_epoch(&self) -> Option<BrokerEpoch> {
         let is_its = |registered: &BrokerEpoch| self.broker_epoch == Some(*registered);
         self.registered.filter(|registered| is_its(registered) || is_planted(Planted::OldRegistrationBelieved))
     }
 
-    /// Whether it holds everything, or did so at most `lag_max` ago.
+    /// Returns whether the follower is caught up now, or was at most `lag_max` ago.
     #[must_use]
     pub fn is_caught_up(&self, stored: Offset, now: Duration, lag_max: Duration) -> bool {
         let holds_all = self.end.is_some_and(|end| end >= stored);
         holds_all || self.caught_up.is_some_and(|time| now.saturating_sub(time) <= lag_max)
     }
 
-    /// Takes a fetch, unless it is stale. `stored` is the leader's stored end now.
+    /// Applies a fetch unless it is stale, given the leader's current written offset.
     pub(super) fn take(&mut self, fetch: &CheckedFetch, stored: Offset, now: Duration) -> Taken {
         let fetch = fetch.fetch();
         if fetch.broker_epoch < self.broker_epoch {
@@ -137,7 +139,7 @@ impl Progress {
         }
         let same_session = same_process && self.place.is_some_and(|seen| seen.session == fetch.place.session);
         if !same_session {
-            // What an ended session was given is lost: it is given again from the end that the new one reports.
+            // Data sent in an earlier session may be lost, so resend from the new session's fetch offset.
             self.handed = None;
         }
         self.broker_epoch = fetch.broker_epoch;
@@ -152,7 +154,7 @@ impl Progress {
     fn take_end(&mut self, end: Offset, now: Duration) {
         let before = self.end.replace(end);
         self.handed = match self.handed {
-            // It truncated: what was given above does not continue its log any more.
+            // The follower truncated its log, so the data in flight no longer continues it.
             Some(_) if before.is_some_and(|before| end < before) => None,
             Some(handed) if end >= handed.next => None,
             Some(handed) if before.is_some_and(|before| end > before) => Some(Handed { at: now, ..handed }),
@@ -160,7 +162,7 @@ impl Progress {
         };
     }
 
-    /// Rule: R10, word by word.
+    /// Updates the last caught-up time as specified by R10.
     fn take_mark(&mut self, end: Offset, stored: Offset, now: Duration) {
         let fresh = Some(Mark { offset: stored, time: now });
         match self.mark {
@@ -178,7 +180,7 @@ impl Progress {
     }
 
     pub(super) fn hand(&mut self, next: Offset, by: HandedBy, now: Duration) {
-        // More references make those under way no younger: a follower that stores nothing of them gets bytes in time.
+        // Sending more references does not restart the timer, so a stalled follower still falls back in time.
         let under_way = self.handed.filter(|under_way| under_way.by == HandedBy::Reference && by == under_way.by);
         self.handed = Some(Handed { next, by, at: under_way.map_or(now, |under_way| under_way.at) });
     }
@@ -188,7 +190,7 @@ impl Progress {
     }
 }
 
-/// Whether a fetch was taken.
+/// Whether a fetch was applied or ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Taken {
     Taken,

@@ -1,67 +1,67 @@
-//! How far ahead of a follower the objects lie that it is told of.
+//! Limits how far ahead a lagging follower is referred to WAL objects.
 //!
-//! Pure. Path: owner shards say which object their partitions lack first → [`ReadAhead::look`] → they name objects up to
-//! [`ReadAhead::through`].
+//! This module performs no I/O. Each shard reports the first object that its partitions need to [`ReadAhead::update`],
+//! and then references objects up to [`ReadAhead::limit`].
 //!
-//! A follower that was away lacks slices of the same objects in many partitions, of some in every object and of others in few. Each
-//! partition by itself would go on as far as it may, and an object would be read once for each part of the way. So all partitions of
-//! a follower go on together: an object is named once, for everything in it (Rule: R26).
-//! Partitions that hold everything are told of what is new at once: they do not wait for one that is behind.
-//! A leader writes two streams, each with numbers of its own: partitions of one do not wait for those of the other, which may be behind for
-//! as long as their topics are busy.
-//! Invariant: what is read ahead of each stream is bounded in objects and, by the length of objects lately, in bytes.
+//! A follower that was offline needs slices of the same objects for many partitions. If each partition advanced at its
+//! own pace, the follower would download an object several times. Its lagging partitions therefore advance together,
+//! and each object is referenced once for all its slices (R26). Caught-up partitions are exempt and get new references
+//! immediately.
+//!
+//! A leader writes two WAL streams with separate sequence numbers, and each has its own limit, so that lag in one does
+//! not stall the other. The read-ahead is bounded in objects and, based on recent object sizes, in bytes.
 
 use sakia_remote::ReferencedObject;
 use sakia_remote::key::GAPLESS;
 
 use super::limits::{OBJECTS_AHEAD_MAX, READ_AHEAD_BYTES};
 
-/// Numbers of the last objects that may be named, one for each stream.
+/// The highest object sequence number that may be referenced in each WAL stream.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Through {
-    /// Of topics that replicas confirm.
+    /// The limit for the stream of topics in `replica` ack mode.
     pub plain: u64,
-    /// Of topics that the bucket confirms.
+    /// The limit for the sequenced stream of topics in `object` ack mode.
     pub gapless: u64,
 }
 
 impl Through {
-    /// Every object may be named.
+    /// A limit that allows every object.
     pub const ALL: Self = Self { plain: u64::MAX, gapless: u64::MAX };
 
-    /// Whether the object with this number may be.
+    /// Returns whether the object with this sequence number may be referenced.
     #[must_use]
     pub fn reaches(self, sequence: u64) -> bool {
         sequence <= if sequence < GAPLESS { self.plain } else { self.gapless }
     }
 }
 
-/// Of one follower, in the streams of its leader. At first nothing is known of it, and nothing may be named.
+/// The read-ahead state of one follower. The limit starts at zero until the first update.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct ReadAhead {
     through: Through,
-    /// Mean length of objects lately.
+    /// The mean size of recently referenced objects.
     object_bytes: usize,
 }
 
-/// Whether a look allowed more.
+/// Whether an update raised the read-ahead limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum Reach {
-    /// Objects may be named that were held back before.
+    /// Objects that were held back may now be referenced.
     Further,
-    /// No others.
+    /// No additional objects may be referenced.
     Same,
 }
 
 impl ReadAhead {
-    /// How far objects may be named.
+    /// Returns the current read-ahead limit.
     #[must_use]
     pub fn through(&self) -> Through {
         self.through
     }
 
-    /// Partitions that are behind, and get on, lack something of these objects and of none before them.
+    /// Recomputes the limit from the first object needed by each lagging partition that is making progress.
     pub fn look(&mut self, lacked: impl IntoIterator<Item = u64>) -> Reach {
         let (mut plain, mut gapless) = (None, None);
         for first in lacked {
@@ -80,9 +80,9 @@ impl ReadAhead {
         if is_further { Reach::Further } else { Reach::Same }
     }
 
-    /// These were named: those that follow are about as long.
+    /// Updates the object size estimate from the objects that were just referenced.
     pub fn named(&mut self, objects: &[ReferencedObject]) {
-        let length = |named: &ReferencedObject| usize::try_from(named.object.object_length).expect("32 bits fit");
+        let length = |named: &ReferencedObject| usize::try_from(named.object.object_length).expect("u32 fits in usize");
         let bytes: usize = objects.iter().map(length).sum();
         self.object_bytes = bytes.checked_div(objects.len()).unwrap_or(self.object_bytes);
     }
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ahead_is_bounded_in_number_and_by_the_length_of_objects_lately() {
+    fn read_ahead_is_bounded_by_object_count_and_size() {
         let mut ahead = ReadAhead::default();
         let look = |ahead: &mut ReadAhead, first: Option<u64>| (ahead.look(first), ahead.through().plain);
         assert_eq!(look(&mut ahead, Some(1000)), (Reach::Further, 1127));
@@ -118,14 +118,14 @@ mod tests {
         ahead.named(&objects(5, 8 << 20));
         assert_eq!(look(&mut ahead, Some(1001)), (Reach::Same, 1003), "three objects of 8 MiB");
         ahead.named(&[]);
-        assert_eq!(look(&mut ahead, Some(2000)), (Reach::Further, 2002), "an answer without objects");
+        assert_eq!(look(&mut ahead, Some(2000)), (Reach::Further, 2002), "an empty response keeps the size estimate");
         ahead.named(&objects(1, 100 << 20));
-        assert_eq!(look(&mut ahead, Some(2001)), (Reach::Same, 2001), "always one");
+        assert_eq!(look(&mut ahead, Some(2001)), (Reach::Same, 2001), "at least one object is always allowed");
         assert_eq!(look(&mut ahead, None), (Reach::Same, 2001));
     }
 
     #[test]
-    fn partitions_of_one_stream_get_on_while_those_of_the_other_are_behind() {
+    fn streams_advance_independently() {
         let mut ahead = ReadAhead::default();
         for first in [10, 5000, 1_000_000] {
             let gapless = GAPLESS + first / 10;

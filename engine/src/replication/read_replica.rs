@@ -1,7 +1,8 @@
-//! Consumers at followers (KIP-392): to which replica a leader sends a consumer, and what a follower answers it.
+//! Follower fetching (KIP-392): the leader's choice of a preferred read replica, and how a follower responds to
+//! consumers.
 //!
-//! Pure. Invariant: a consumer is never told OFFSET_OUT_OF_RANGE because a follower trails: it would reset and lose its
-//! place. Rule: R25, nobody serves an offset above the high watermark it was told in this leadership.
+//! This module performs no I/O. A consumer never gets `OFFSET_OUT_OF_RANGE` because a follower lags, since it would
+//! reset its position. A follower never serves records above the high watermark that the current leader reported (R25).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,15 +11,17 @@ use sakia_protocol::ids::{BrokerId, Offset};
 
 use super::leader::LeaderState;
 
-/// How long the leader serves a consumer itself that came back from a replica. As long as librdkafka wants to be left where it is.
+/// How long the leader serves a consumer that returned from a replica. librdkafka ignores redirects for this long.
 const STAY: Duration = Duration::from_mins(1);
 
-/// Consumers of one partition that are remembered. Beyond it the one with the lowest number is forgotten: it may be sent away once
-/// more.
+/// The number of redirected consumers tracked per partition. At the limit, the one with the lowest connection id is
+/// evicted and may be redirected again.
 const SENT_AWAY_MAX: usize = 256;
 
-/// The replica that a consumer of this rack should read from, if not the leader: in sync, alive, in the consumer's rack, and it
-/// holds the offset that is asked for. Of several the one that holds most; of equals the smallest id.
+/// Selects the preferred read replica for a consumer, or returns `None` if the leader should serve it.
+///
+/// The replica must be alive, in the ISR and in the consumer's rack, and must have the fetch offset. Ties go to the
+/// highest end offset, and then to the lowest broker id.
 pub fn preferred_replica<'a>(
     leader: &LeaderState,
     consumer_rack: &str,
@@ -41,18 +44,18 @@ pub fn preferred_replica<'a>(
     fitting.min_by_key(|(broker, end, _)| (std::cmp::Reverse(*end), *broker)).map(|(broker, ..)| broker)
 }
 
-/// What a follower does with a consumer's fetch.
+/// How a follower responds to a consumer fetch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FollowerRead {
-    /// Serve what lies below its high watermark (nothing, if the offset stands at it).
+    /// Serve the records below the high watermark, if there are any.
     Serve,
-    /// OFFSET_NOT_AVAILABLE 78: the leader may have it.
+    /// Return `OFFSET_NOT_AVAILABLE` (78), because the leader may have the offset.
     NotAvailable,
-    /// OFFSET_OUT_OF_RANGE 1: below the start of the log.
+    /// Return `OFFSET_OUT_OF_RANGE` (1), because the offset is below the log start offset.
     OutOfRange,
 }
 
-/// Decides a consumer's fetch at a follower.
+/// Decides how a follower responds to a consumer fetch at the given offset.
 #[must_use]
 pub fn follower_read(asked: Offset, log_start: Offset, high_watermark: Offset) -> FollowerRead {
     if asked < log_start {
@@ -64,8 +67,10 @@ pub fn follower_read(asked: Offset, log_start: Offset, high_watermark: Offset) -
     }
 }
 
-/// Consumers that a leader sent to a replica. One that keeps coming back with the offset it went with was not served there (the
-/// replica's copy rotted, or its disk does not answer): the leader serves it, else the two would send it to and fro for ever.
+/// Tracks the consumers that the leader redirected to a replica.
+///
+/// A consumer that keeps returning with the same offset could not be served there, for example because of corruption or
+/// a stalled disk. The leader then serves it, to break the redirect loop.
 #[derive(Default, Debug)]
 pub struct SentAway(BTreeMap<u64, Sent>);
 
@@ -82,19 +87,20 @@ enum CameBack {
     StaysUntil(Duration),
 }
 
-/// What a leader does with a consumer for which there is a replica in its zone.
+/// How the leader responds to a consumer that has a replica in its zone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
-    /// Name the replica.
+    /// Redirect the consumer to the replica.
     Away,
-    /// Answer at once, without records. librdkafka sends one more fetch before it has left: it would drop what it got for that.
+    /// Respond immediately without records. librdkafka sends one more fetch before it switches, and discards the
+    /// result.
     AskAgain,
-    /// Serve it.
+    /// Serve the consumer from the leader.
     Stay,
 }
 
 impl SentAway {
-    /// Decides a fetch at this offset by the consumer of this connection.
+    /// Decides whether to redirect the consumer on connection `session` that fetches at the given offset.
     pub fn direct(&mut self, session: u64, asked: Offset, now: Duration) -> Direction {
         if let Some(sent) = self.0.get_mut(&session) {
             match sent.came_back {
@@ -124,14 +130,14 @@ mod tests {
     use Direction::{AskAgain, Away, Stay};
 
     #[test]
-    fn a_consumer_that_keeps_coming_back_with_its_offset_stays_a_minute() {
+    fn consumer_returning_with_same_offset_stays_on_leader_for_a_minute() {
         let mut sent = SentAway::default();
         let mut direct = |session, asked, second| sent.direct(session, Offset::new(asked), Duration::from_secs(second));
-        assert_eq!(direct(1, 5, 0), Away, "the first time");
-        assert_eq!(direct(1, 5, 0), AskAgain, "it may not have left yet");
-        assert_eq!(direct(1, 9, 10), Away, "it was served there");
+        assert_eq!(direct(1, 5, 0), Away, "first fetch");
+        assert_eq!(direct(1, 5, 0), AskAgain, "the consumer may not have switched yet");
+        assert_eq!(direct(1, 9, 10), Away, "the replica served the consumer");
         assert_eq!(direct(1, 9, 11), AskAgain);
-        assert_eq!(direct(1, 9, 11), Stay, "it was not");
+        assert_eq!(direct(1, 9, 11), Stay, "the replica did not serve the consumer");
         assert_eq!(direct(2, 9, 11), Away, "another consumer");
         assert_eq!(direct(1, 30, 70), Stay);
         assert_eq!(direct(1, 30, 71), Away, "after a minute");
@@ -140,11 +146,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_of_consumers_is_bounded() {
+    fn redirect_tracking_is_bounded() {
         let mut sent = SentAway::default();
         assert!((0..1000).all(|session| sent.direct(session, Offset::ZERO, Duration::ZERO) == Away));
         assert_eq!(sent.0.len(), SENT_AWAY_MAX);
         assert_eq!(sent.direct(999, Offset::ZERO, Duration::ZERO), AskAgain);
-        assert_eq!(sent.direct(0, Offset::ZERO, Duration::ZERO), Away, "forgotten");
+        assert_eq!(sent.direct(0, Offset::ZERO, Duration::ZERO), Away, "the entry was evicted");
     }
 }

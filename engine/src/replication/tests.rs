@@ -1,4 +1,4 @@
-//! Claims about replication as a whole, against models that are too simple to be wrong.
+//! Tests of the replication state machines, including randomized comparisons with simple reference models.
 
 mod ack_switches;
 mod caught_up;
@@ -49,12 +49,12 @@ fn registration(broker: BrokerId) -> BrokerEpoch {
     BrokerEpoch::new(100 + i64::from(broker.get()))
 }
 
-/// Epochs of a log that epoch 3 wrote from 0 on.
+/// Returns the epoch cache of a log written entirely in epoch 3.
 fn one_epoch() -> EpochCache {
     EpochCache::of(&[(3, 0)])
 }
 
-/// Broker 1 leads epoch 3 from offset 0 on, with these followers, all alive and in the ISR.
+/// Returns the initial state of broker 1 leading epoch 3 from offset 0, with these followers alive and in the ISR.
 fn leadership(followers: &[BrokerId], stored: i64) -> Leadership {
     let all: Vec<BrokerId> = std::iter::once(ME).chain(followers.iter().copied()).collect();
     Leadership {
@@ -92,7 +92,7 @@ fn fetch(broker: BrokerId, session: (u64, u64), end: i64) -> ReplicaFetch {
 fn checked(fetch: ReplicaFetch, leader: &LeaderState, appended: i64) -> CheckedFetch {
     let epochs = one_epoch();
     let log = LeaderLog { start: Offset::ZERO, appended: at(appended), epochs: &epochs };
-    check_fetch(fetch, leader, log).expect("it fits the log")
+    check_fetch(fetch, leader, log).expect("fetch is valid")
 }
 
 fn object(sequence: u64) -> ObjectReference {
@@ -107,7 +107,7 @@ fn object(sequence: u64) -> ObjectReference {
     }
 }
 
-/// Slice 0 of an object: 10 bytes per record, from byte 200 on.
+/// Returns the first slice of an object, starting at byte 200 with 10 bytes per record.
 fn slice(sequence: u64, base: i64, next: i64) -> IndexedSlice {
     let len = u32::try_from(next - base).expect("a short slice") * 10;
     IndexedSlice {
@@ -121,7 +121,7 @@ fn slice(sequence: u64, base: i64, next: i64) -> IndexedSlice {
     }
 }
 
-/// A small generator of seeded numbers; printed seeds replay a run.
+/// A small seeded xorshift generator. The seed printed by a failing test reproduces it.
 struct Dice(u64);
 
 impl Dice {

@@ -1,39 +1,43 @@
-//! Where two logs of one partition part, by leader epochs alone (KIP-101, KIP-279, KIP-595).
+//! Divergence detection by leader epoch (KIP-101, KIP-279, KIP-595).
 //!
-//! Pure. The leader answers with the end of the follower's epoch in its own log ([`leader_end_of`], [`diverging`]); the
-//! follower cuts back to what both may have in common ([`truncate_to`]) and asks again until nothing is left to cut.
-//! Never by the high watermark: two quick leader changes would leave logs that differ for ever.
-//! Invariant: a cut never goes below the last record that both logs hold at the same epoch; each cut removes something.
+//! This module performs no I/O. The leader returns the end offset of the follower's last epoch
+//! ([`leader_end_offset_for`], [`diverging_epoch`]). The follower truncates to the longest possible common prefix
+//! ([`truncation_offset`]) and fetches again until the logs agree. The high watermark is never used, because two quick
+//! leader changes could then leave the logs permanently diverged.
+//!
+//! Each truncation removes at least one record, and never one that both logs have in the same epoch.
 
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 
 use crate::log::epochs::EpochCache;
 
-/// An epoch and the offset where it ends in someone's log.
+/// A leader epoch and its end offset in some log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EpochEnd {
-    /// The largest epoch of that log at or below the one that was asked for.
+    /// The largest epoch in that log at or below the requested one.
     pub epoch: LeaderEpoch,
-    /// Offset after its last record.
+    /// The offset after the epoch's last record.
     pub end: Offset,
 }
 
-/// A leadership as its log shows it.
+/// The leader's epoch history, including the current epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct Lineage<'a> {
-    /// Which epoch wrote what. The current epoch has an entry only after its first append.
+    /// The leader epoch cache. The current epoch appears in it only after its first append.
     pub epochs: &'a EpochCache,
-    /// The current epoch.
+    /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// Where its records begin.
+    /// The start offset of the current leader epoch.
     pub epoch_start: Offset,
-    /// End of the log: `stored` for answers to OffsetForLeaderEpoch, `appended` for checks of a follower (R1).
+    /// The written offset for OffsetForLeaderEpoch responses, or the log end offset for validating a replica fetch
+    /// (R1).
     pub end: Offset,
 }
 
-/// Where `epoch` ends in the leader's log. An epoch that has written nothing yet counts as beginning, and ending, at the end
-/// of the log: else a tail from an epoch that this leader never saw would be taken for part of the log. `None` for an
-/// epoch above the current one.
+/// Returns where `epoch` ends in the leader's log, or `None` if it is newer than the current epoch.
+///
+/// A current epoch without records starts and ends at the end of the log. Otherwise a follower's suffix from an epoch
+/// that this leader never saw would be accepted.
 #[must_use]
 pub fn leader_end_of(lineage: Lineage<'_>, epoch: LeaderEpoch) -> Option<EpochEnd> {
     if epoch > lineage.leader_epoch {
@@ -47,14 +51,14 @@ pub fn leader_end_of(lineage: Lineage<'_>, epoch: LeaderEpoch) -> Option<EpochEn
         Some(latest) if epoch < latest.epoch => {
             lineage.epochs.end_of(epoch, lineage.end).map(|(epoch, end)| EpochEnd { epoch, end })
         }
-        // Above or at the last epoch that wrote something: that one ends where the current epoch begins.
+        // The last epoch with records is at or below the requested one, and it ends where the current epoch starts.
         Some(latest) => Some(EpochEnd { epoch: latest.epoch, end: lineage.epoch_start }),
         None => Some(EpochEnd { epoch, end: lineage.epoch_start }),
     }
 }
 
-/// What a leader answers to a follower whose log ends at `end` with a record of `last_epoch`: `Some` if that is no
-/// beginning of the leader's log. An epoch above the leader's own is treated as diverging from the start of the current one.
+/// Returns the diverging epoch if a follower's log, which ends at `end` in `last_epoch`, is not a prefix of the
+/// leader's. A `last_epoch` newer than the leader's always diverges.
 #[must_use]
 pub fn diverging(lineage: Lineage<'_>, last_epoch: LeaderEpoch, end: Offset) -> Option<EpochEnd> {
     let current = EpochEnd { epoch: lineage.leader_epoch, end: lineage.end };
@@ -62,13 +66,13 @@ pub fn diverging(lineage: Lineage<'_>, last_epoch: LeaderEpoch, end: Offset) -> 
     (found.epoch < last_epoch || found.end < end).then_some(found)
 }
 
-/// Where a follower cuts its log, ending at `end`, after a leader said that its own `leader.epoch` ends at `leader.end`.
-/// `None`: nothing to cut, the answer does not fit this log (it comes from another question).
+/// Returns the offset to which a follower whose log ends at `end` must truncate, given the leader's diverging epoch.
+/// Returns `None` if nothing would be removed, which means that the response is stale.
 #[must_use]
 pub fn truncate_to(epochs: &EpochCache, end: Offset, leader: EpochEnd) -> Option<Offset> {
     let target = match epochs.end_of(leader.epoch, end) {
-        // The same epoch on both sides: common up to the shorter one. A floor epoch below it: what follows that one here is
-        // unknown to the leader, and where that one ends there shows at the next question.
+        // If both logs have the epoch, they agree up to the smaller end offset. If the follower has only an earlier
+        // epoch, the leader lacks what follows it, and the next fetch checks the earlier epoch.
         Some((found, own_end)) if found == leader.epoch => own_end.min(leader.end),
         Some((_, own_end)) => own_end.min(leader.end).min(end),
         None => leader.end.min(end),
@@ -85,11 +89,12 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_has_written_nothing_yet_still_cuts_a_foreign_tail() {
+    fn leader_without_records_in_its_epoch_detects_divergence() {
         let cache = EpochCache::of(&[(1, 0)]);
         let log_end = Offset::new(5);
         let lineage = Lineage { epochs: &cache, leader_epoch: LeaderEpoch::new(3), epoch_start: log_end, end: log_end };
-        // The old leader has 0..10 at epoch 1, the next one wrote 7.. at epoch 2; neither tail reached this leader.
+        // The old leader has 0..10 in epoch 1, and its successor wrote from 7 in epoch 2. Neither suffix reached this
+        // leader.
         assert_eq!(diverging(lineage, LeaderEpoch::new(1), Offset::new(10)), Some(end(1, 5)));
         assert_eq!(diverging(lineage, LeaderEpoch::new(2), Offset::new(9)), Some(end(1, 5)));
         assert_eq!(diverging(lineage, LeaderEpoch::new(1), Offset::new(5)), None);
@@ -98,8 +103,9 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_the_kip_cuts_back_to_the_elected_replica() {
-        // remote-wal-2: followers at 5 and 7, leader at 10; the one at 5 is elected in epoch 1 and writes 5..8.
+    fn kip_1176_example_truncates_to_elected_replica() {
+        // The followers are at 5 and 7, and the leader is at 10. The follower at 5 is elected in epoch 1 and writes
+        // 5..8.
         let leader = EpochCache::of(&[(0, 0), (1, 5)]);
         let lineage = Lineage {
             epochs: &leader,
@@ -109,13 +115,13 @@ mod tests {
         };
         let old = EpochCache::of(&[(0, 0)]);
         for own_end in [7, 10] {
-            let answer = diverging(lineage, LeaderEpoch::new(0), Offset::new(own_end)).expect("it diverges");
+            let answer = diverging(lineage, LeaderEpoch::new(0), Offset::new(own_end)).expect("the logs diverge");
             assert_eq!(truncate_to(&old, Offset::new(own_end), answer), Some(Offset::new(5)));
         }
     }
 
     #[test]
-    fn an_answer_that_does_not_shorten_the_log_is_refused() {
+    fn response_that_truncates_nothing_is_ignored() {
         let cache = EpochCache::of(&[(0, 0)]);
         assert_eq!(truncate_to(&cache, Offset::new(5), end(0, 9)), None);
         assert_eq!(truncate_to(&EpochCache::default(), Offset::ZERO, end(0, 0)), None);

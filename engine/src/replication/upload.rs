@@ -1,13 +1,14 @@
-//! How far a leader's bytes are on their way into the bucket, as far as replicas must know.
+//! Tracks a leader's uploads to the remote WAL, to decide whether followers wait for an object or use direct
+//! replication.
 //!
-//! Pure. One per led partition with the object path on. Path: append → [`UploadProgress::lend`] → the combiner →
-//! [`UploadProgress::published`] or [`UploadProgress::returned`].
+//! This module performs no I/O. Appended records are reported with [`UploadProgress::on_enqueued`], and the combiner's
+//! result with [`UploadProgress::on_published`] or [`UploadProgress::on_failed`].
 //! ```text
-//!   ... in the bucket, or a hole that followers get as bytes | in flight | not offered yet |
-//!                                                       in_flight       lent            appended
+//!   ... uploaded, or a gap served by direct replication | in flight | not yet enqueued |
+//!                                                   in_flight   enqueued_end      log end offset
 //! ```
-//! Invariant: `in_flight ≤ lent`; nothing below `in_flight` will be waited for. Holes are allowed (Rule: R12); no offset is
-//! offered twice in one leadership.
+//! `in_flight <= enqueued_end` always holds, and followers never wait for offsets below `in_flight`. Gaps are allowed
+//! (R12). No offset is enqueued twice in one leader epoch.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,54 +17,55 @@ use sakia_protocol::ids::Offset;
 
 use super::limits::UPLOAD_MARKS_MAX;
 
-/// Bytes up to `next` were offered at `at` at the earliest.
+/// The records after the previous mark and below `next` were enqueued no earlier than `at`.
 #[derive(Clone, Copy, Debug)]
 struct LentMark {
     next: Offset,
     at: Duration,
 }
 
-/// Upload state of one led partition.
+/// The upload progress of one partition on its leader.
 #[derive(Clone, Debug)]
 pub struct UploadProgress {
     fallback_after: Duration,
     in_flight: Offset,
     lent: Offset,
     marks: VecDeque<LentMark>,
-    /// Ranges that ended above `in_flight`, ascending: an object may overtake an earlier one.
+    /// Ranges above `in_flight` whose uploads finished out of order, sorted by offset.
     early: Vec<(Offset, Offset)>,
-    /// Since the last give-up, until something offered later stands in the bucket: the offset at which offers began anew.
+    /// Set after a failed or timed-out upload, to the offset at which uploads resumed. A successful upload from there
+    /// on clears it.
     proving: Option<Offset>,
 }
 
 impl UploadProgress {
-    /// Uploads begin at `from`, the end of the log at the start of the leadership.
+    /// Starts tracking at `from`, the log end offset at the start of the leader epoch.
     #[must_use]
     pub fn new(from: Offset, fallback_after: Duration) -> Self {
         Self { fallback_after, in_flight: from, lent: from, marks: VecDeque::new(), early: Vec::new(), proving: None }
     }
 
-    /// The next offset to offer.
+    /// Returns the next offset to enqueue for upload.
     #[must_use]
     pub fn lent(&self) -> Offset {
         self.lent
     }
 
-    /// First offset that is on its way; equal to [`Self::lent`] when nothing is.
+    /// Returns the first offset whose upload is pending, or [`Self::enqueued_end`] if there is none.
     #[must_use]
     pub fn in_flight(&self) -> Offset {
         self.in_flight
     }
 
-    /// Whether replicas get bytes until an upload succeeds again.
+    /// Returns whether followers use direct replication until an upload succeeds again.
     #[must_use]
     pub fn is_proving(&self) -> bool {
         self.proving.is_some()
     }
 
-    /// `lent..next` was offered to the combiner.
+    /// Records that all records below `next` have been enqueued with the combiner.
     pub fn lend(&mut self, next: Offset, now: Duration) {
-        assert!(next > self.lent, "only what was not offered yet is offered: {next} after {}", self.lent);
+        assert!(next > self.lent, "enqueued offset must advance: {next} after {}", self.lent);
         self.lent = next;
         let grain = self.fallback_after / 64;
         match self.marks.back_mut() {
@@ -78,7 +80,7 @@ impl UploadProgress {
         }
     }
 
-    /// `base..next` stands in the bucket.
+    /// Records that `base..next` was uploaded.
     pub fn published(&mut self, base: Offset, next: Offset) {
         self.ended(base, next);
         if self.proving.is_some_and(|since| base >= since) {
@@ -86,14 +88,14 @@ impl UploadProgress {
         }
     }
 
-    /// `base..next` came back without an object: followers get it as bytes.
+    /// Records that the upload of `base..next` failed. Followers get that range by direct replication.
     pub fn returned(&mut self, base: Offset, next: Offset) {
         self.ended(base, next);
         self.proving = self.proving.or(Some(self.lent));
     }
 
     fn ended(&mut self, base: Offset, next: Offset) {
-        assert!(base < next && next <= self.lent, "{base}..{next} was never offered");
+        assert!(base < next && next <= self.lent, "range {base}..{next} was never enqueued");
         if next <= self.in_flight {
             return;
         }
@@ -105,7 +107,7 @@ impl UploadProgress {
         self.forget_marks();
     }
 
-    /// Neighbours become one, so that there are about as many ranges as PUTs in flight.
+    /// Records a finished range. Adjacent ranges are merged, so there are about as many as there are PUTs in flight.
     fn keep_early(&mut self, base: Offset, next: Offset) {
         let place = self.early.partition_point(|range| range.0 < base);
         match place.checked_sub(1).map(|before| &mut self.early[before]) {
@@ -120,20 +122,22 @@ impl UploadProgress {
         }
     }
 
-    /// When the oldest bytes in flight stop being waited for.
+    /// Returns the time at which the oldest pending upload times out.
     #[must_use]
     pub fn give_up_at(&self) -> Option<Duration> {
         self.marks.front().map(|mark| mark.at + self.fallback_after)
     }
 
-    /// Gives up what has been in flight for too long: it is a hole now, offers go on from `appended` (what was appended and
-    /// not offered becomes a hole too). Returns whether that was due; the caller then takes back what the combiner still
-    /// holds. Late publications are welcome.
+    /// Abandons all pending uploads if the oldest has timed out, and resumes at the log end offset. Everything in
+    /// between becomes a gap.
+    ///
+    /// If this returns `Yes`, the caller must reclaim the leases that the combiner still holds. Uploads that complete
+    /// later are still accepted.
     pub fn give_up_if_due(&mut self, appended: Offset, now: Duration) -> GaveUp {
         if self.give_up_at().is_none_or(|at| now < at) {
             return GaveUp::No;
         }
-        assert!(appended >= self.lent, "what was offered was appended");
+        assert!(appended >= self.lent, "enqueued offset must not exceed the log end offset");
         self.lent = appended;
         self.in_flight = appended;
         self.marks.clear();
@@ -142,16 +146,16 @@ impl UploadProgress {
         GaveUp::Yes
     }
 
-    /// Skips to `appended` because what lies below is no longer in memory: it is a hole.
+    /// Skips to the given offset because the records below it are no longer in memory. They become a gap.
     pub fn skip_to(&mut self, appended: Offset) {
-        assert!(appended >= self.lent, "what was offered was appended");
+        assert!(appended >= self.lent, "enqueued offset must not exceed the log end offset");
         if appended > self.lent {
             let from = std::mem::replace(&mut self.lent, appended);
             self.ended(from, appended);
         }
     }
 
-    /// When the bytes at `offset` stop being waited for; `None` if they are not on their way.
+    /// Returns the time at which the upload of `offset` times out, or `None` if it is not pending.
     #[must_use]
     pub fn wait_until(&self, offset: Offset) -> Option<Duration> {
         if offset >= self.lent || offset < self.in_flight {
@@ -165,13 +169,13 @@ impl UploadProgress {
     }
 }
 
-/// Whether uploads were given up.
+/// Whether pending uploads timed out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum GaveUp {
-    /// They were: take the leases back.
+    /// The uploads were abandoned, and the caller must reclaim their leases.
     Yes,
-    /// Nothing is overdue.
+    /// No upload is overdue.
     No,
 }
 
@@ -190,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_overtakes_leaves_the_earlier_one_in_flight() {
+    fn out_of_order_upload_leaves_earlier_range_pending() {
         let mut upload = UploadProgress::new(at(10), FALLBACK);
         upload.lend(at(20), ms(0));
         upload.lend(at(30), ms(100));
@@ -203,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn overdue_bytes_become_a_hole_and_a_later_success_is_needed_to_trust_the_bucket_again() {
+    fn timed_out_upload_causes_fallback_until_a_later_upload_succeeds() {
         let mut upload = UploadProgress::new(at(0), FALLBACK);
         upload.lend(at(10), ms(0));
         assert_eq!(upload.give_up_if_due(at(12), ms(999)), GaveUp::No);
@@ -211,14 +215,14 @@ mod tests {
         assert_eq!((upload.in_flight(), upload.lent()), (at(12), at(12)));
         assert!(upload.is_proving());
         upload.published(at(0), at(10));
-        assert!(upload.is_proving(), "an upload from before the trouble proves nothing");
+        assert!(upload.is_proving(), "an upload from before the timeout does not end the fallback");
         upload.lend(at(20), ms(1100));
         upload.published(at(12), at(20));
         assert!(!upload.is_proving());
     }
 
     #[test]
-    fn marks_are_bounded_and_merge_towards_the_earlier_time() {
+    fn marks_are_bounded_and_keep_the_earliest_time() {
         let mut upload = UploadProgress::new(at(0), FALLBACK);
         for step in 1..1000 {
             upload.lend(at(step), ms(u64::try_from(step).expect("small") * 100));
@@ -228,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skipped_range_is_a_hole_and_does_not_hold_up_what_follows() {
+    fn skipped_range_does_not_block_later_uploads() {
         let mut upload = UploadProgress::new(at(10), FALLBACK);
         upload.lend(at(20), ms(0));
         upload.skip_to(at(50));
@@ -240,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn returned_ranges_are_not_waited_for() {
+    fn failed_ranges_are_not_awaited() {
         let mut upload = UploadProgress::new(at(0), FALLBACK);
         upload.lend(at(10), ms(0));
         upload.returned(at(0), at(10));

@@ -1,13 +1,16 @@
-//! Which objects hold which offsets: the index from which a leader hands out references, for all partitions of one shard.
+//! The WAL index, which maps offsets to WAL objects for all partitions of a shard. The leader serves references from
+//! it.
 //!
-//! Pure. Path: finished PUT (leader) or applied slice (follower) → [`WalIndex::insert`] → [`WalIndex::references_from`].
-//! Rule: R8. A slice is taken only if the log of this replica holds its whole range at that one epoch, at or above its
-//! local log start; so it may be handed out without another test. Truncation cuts it. Below a log start that moves on it stays until it is
-//! old: a fetch from there is refused before anybody looks here.
-//! Invariant: slices of one partition do not overlap; a gap between two stays visible as a gap. A slice that was
-//! published before its predecessor is found only from its own offsets on, so nobody steps over the predecessor.
-//! Cost: a slice is about 140 bytes at first. The oldest of the shard, whatever its partition, are kept in one or two bytes
-//! (`old_slices.rs`); at the byte budget the oldest objects are forgotten, for all partitions together.
+//! This module performs no I/O. A leader inserts a slice after its PUT completes, and a follower after appending it
+//! ([`WalIndex::insert`]). Lookups use [`WalIndex::references_from`].
+//!
+//! A slice is inserted only if the local log contains its whole range in the same leader epoch, and truncation removes
+//! it, so lookups need no further validation (R8). Slices below an advancing log start offset stay until they expire,
+//! because fetches for them are rejected earlier. The slices of a partition never overlap, and a lookup never crosses a
+//! gap, even if a later slice was published first.
+//!
+//! A recent slice takes about 140 bytes. The shard's oldest slices move to a compact tier of one or two bytes each
+//! (`compact_slices`). When the memory budget is reached, the oldest objects are evicted for all partitions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,28 +24,28 @@ use super::limits::EXACT_SLICES_PART;
 use super::old_slices::{OldObjects, OldSlices};
 use crate::log::epochs::EpochCache;
 
-/// One partition's part of one object. Of an old one the index knows only that it lies there: it then reaches over all record bytes of
-/// the object, and its length is a mean.
+/// One partition's records in one WAL object. For a slice from the compact tier, the byte range covers all record data
+/// in the object and the length is an average.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexedSlice {
-    /// The object.
+    /// The object that contains the slice.
     pub object: ObjectReference,
-    /// Position of its first byte in the object.
+    /// The position of the slice's first byte in the object.
     pub start: u32,
-    /// Position after its last byte: what a GET must reach.
+    /// The position after the slice's last byte. A GET must read at least this far.
     pub end: u32,
-    /// First offset.
+    /// The offset of the first record.
     pub base: Offset,
-    /// Offset after its last record.
+    /// The offset after the last record.
     pub next: Offset,
-    /// Epoch of all its batches.
+    /// The leader epoch shared by all batches.
     pub leader_epoch: LeaderEpoch,
-    /// Length of its record bytes: what a follower keeps, however short they are in the object.
+    /// The size of the batches before object compression, which is what a follower has to buffer.
     pub raw_length: u32,
 }
 
 impl IndexedSlice {
-    /// As the manifest of its object tells of it.
+    /// Creates an entry from a slice header in the object's manifest.
     #[must_use]
     pub fn new(object: ObjectReference, header: &SliceHeader) -> Self {
         let position = |at: u64| u32::try_from(at).expect("positions in an object are below OBJECT_LENGTH_MAX");
@@ -58,19 +61,19 @@ impl IndexedSlice {
     }
 }
 
-/// What a replica's log holds, as far as R8 asks.
+/// The extent and epochs of the local log, against which slices are validated (R8).
 #[derive(Clone, Copy, Debug)]
 pub struct HeldLog<'a> {
-    /// First offset on the local disk.
+    /// The first offset on the local disk.
     pub local_start: Offset,
-    /// Offset after the last appended record (R1 allows it here).
+    /// The offset after the last appended record. R1 allows unwritten records here.
     pub appended: Offset,
-    /// Which epoch wrote what.
+    /// The leader epoch cache.
     pub epochs: &'a EpochCache,
 }
 
 impl HeldLog<'_> {
-    /// Whether it holds all of `base..next` at exactly this epoch.
+    /// Returns whether the log contains all of `base..next` in exactly this epoch.
     #[must_use]
     pub fn holds(&self, base: Offset, next: Offset, epoch: LeaderEpoch) -> bool {
         base >= self.local_start
@@ -81,16 +84,16 @@ impl HeldLog<'_> {
     }
 }
 
-/// Why a slice was taken into the index or not.
+/// The outcome of inserting a slice into the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Indexed {
-    /// It is found from now on.
+    /// The slice was inserted.
     Taken,
-    /// The partition is not open here, or has another generation by now (Rule: R7).
+    /// The partition is not open on this shard, or its generation has changed (R7).
     Stale,
-    /// The log does not hold it at that epoch (Rule: R8).
+    /// The local log does not contain the slice in that epoch (R8).
     NotHeld,
-    /// Some of it is known already, from another object.
+    /// The slice overlaps one that is already indexed.
     Known,
 }
 
@@ -103,13 +106,13 @@ struct Entry {
 #[derive(Default, Debug)]
 struct Ring {
     generation: u64,
-    /// They lie below all others.
+    /// The compact tier. All its slices precede those in `slices`.
     old: OldSlices,
-    /// By base, ascending.
+    /// The exact tier, sorted by base offset.
     slices: VecDeque<Entry>,
 }
 
-/// One slice in the order of arrival. Those that were cut meanwhile stay in this line until it is their turn.
+/// An entry in the shard's insertion-order queue. Entries of truncated slices stay until they reach the front.
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
     key: PartitionKey,
@@ -120,11 +123,11 @@ struct Arrival {
 
 const SLICE_BYTES: usize = size_of::<Entry>() + size_of::<Arrival>();
 
-/// The index of one shard.
+/// The WAL index of one shard.
 #[derive(Debug)]
 pub struct WalIndex {
     bytes_max: usize,
-    /// Of those that are not old.
+    /// The capacity of the exact tier.
     slices_max: usize,
     old: OldObjects,
     rings: BTreeMap<PartitionKey, Ring>,
@@ -133,8 +136,9 @@ pub struct WalIndex {
 }
 
 impl WalIndex {
-    /// An empty index of broker `me`: after a restart followers get bytes. `bytes_max` is this shard's share of
-    /// `memory.wal.index.bytes`.
+    /// Creates an empty index for broker `me`. `bytes_max` is this shard's share of `memory.wal.index.bytes`.
+    ///
+    /// The index is not persisted, so records from before a restart use direct replication.
     #[must_use]
     pub fn new(me: BrokerId, bytes_max: usize) -> Self {
         let slices_max = (bytes_max / EXACT_SLICES_PART / SLICE_BYTES).max(1);
@@ -142,20 +146,20 @@ impl WalIndex {
         Self { bytes_max, slices_max, old, rings: BTreeMap::new(), arrivals: VecDeque::new(), stamp: 0 }
     }
 
-    /// The partition is here with this generation; what is known of it stays (a new leader hands out what it read as a
-    /// follower; whatever its log lost was cut).
+    /// Registers a partition or updates its generation. Existing slices are kept, so a new leader can reference objects
+    /// that it read as a follower.
     pub fn open(&mut self, key: PartitionKey, generation: u64) {
         let ring = self.rings.entry(key).or_default();
-        assert!(generation >= ring.generation, "generations of {key} do not go back");
+        assert!(generation >= ring.generation, "generation of {key} must not decrease");
         ring.generation = generation;
     }
 
-    /// The partition is gone from this shard.
+    /// Removes a partition and its slices from the index.
     pub fn close(&mut self, key: PartitionKey) {
         self.rings.remove(&key);
     }
 
-    /// Takes a slice that stands in the bucket.
+    /// Inserts a slice whose object has been uploaded.
     pub fn insert(
         &mut self,
         key: PartitionKey,
@@ -164,7 +168,7 @@ impl WalIndex {
         log: HeldLog<'_>,
         now: Duration,
     ) -> Indexed {
-        assert!(slice.start < slice.end && slice.end <= slice.object.object_length, "a slice lies inside its object");
+        assert!(slice.start < slice.end && slice.end <= slice.object.object_length, "slice must lie within its object");
         let Some(ring) = self.rings.get_mut(&key).filter(|ring| ring.generation == generation) else {
             return Indexed::Stale;
         };
@@ -172,7 +176,7 @@ impl WalIndex {
             return Indexed::NotHeld;
         }
         if slice.base < ring.old.end() {
-            // Its PUT took so long that what follows it is old already.
+            // The PUT was so slow that later slices have already moved to the compact tier.
             let is_taken = ring.old.insert(&slice, &mut self.old, now);
             self.make_room();
             return if is_taken { Indexed::Taken } else { Indexed::Known };
@@ -184,7 +188,7 @@ impl WalIndex {
         if let Some(known) = before.filter(overlaps).or(after.filter(overlaps)) {
             assert!(
                 known.leader_epoch == slice.leader_epoch || is_planted(Planted::IndexNotCut),
-                "a slice {}..{} in the index was left behind by a truncation: the log holds {}..{}",
+                "indexed slice {}..{} survived a truncation: the log now has {}..{} in another epoch",
                 known.base,
                 known.next,
                 slice.base,
@@ -202,7 +206,7 @@ impl WalIndex {
         Indexed::Taken
     }
 
-    /// The slice that came first becomes an old one, and with it those that lie below it and came later.
+    /// Moves the oldest inserted slice to the compact tier, along with any slices of its partition at lower offsets.
     fn age_oldest(&mut self) {
         let Some(oldest) = self.arrivals.pop_front() else { return };
         let Some(ring) = self.rings.get_mut(&oldest.key) else { return };
@@ -214,8 +218,8 @@ impl WalIndex {
         }
     }
 
-    /// Forgets the sixteenth part of the old objects where the index is too large; more of them if that frees too little, since stretches
-    /// go whole.
+    /// Evicts a sixteenth of the compact tier's objects while the index exceeds its budget. The share doubles each
+    /// round, because memory is freed only in whole blocks.
     fn make_room(&mut self) {
         let mut part = 16;
         while self.bytes() > self.bytes_max && self.old.count() > 0 {
@@ -224,13 +228,13 @@ impl WalIndex {
         }
     }
 
-    /// Forgets so many old objects, and the slices in them.
+    /// Evicts the given number of the oldest objects, and their slices.
     fn forget(&mut self, objects: usize) {
         self.old.forget(objects);
         self.old.stretches = self.rings.values_mut().map(|ring| ring.old.drop_forgotten(&self.old)).sum();
     }
 
-    /// Forgets slices that arrived before `before`: their objects may be deleted by age (Rule: R22).
+    /// Evicts the slices inserted before `before`, because their objects may soon be deleted by retention (R22).
     pub fn expire(&mut self, before: Duration) {
         while self.arrivals.front().is_some_and(|oldest| oldest.at < before) {
             self.age_oldest();
@@ -241,7 +245,8 @@ impl WalIndex {
         }
     }
 
-    /// The log of `key` was truncated to `end`: every slice that reaches over it is gone. Gives those that were not old, newest first.
+    /// Removes every slice of a partition that extends past `end`, after a log truncation. Returns those from the exact
+    /// tier, newest first.
     pub fn cut_end(&mut self, key: PartitionKey, end: Offset) -> Vec<IndexedSlice> {
         let mut gone = Vec::new();
         if let Some(ring) = self.rings.get_mut(&key) {
@@ -253,7 +258,7 @@ impl WalIndex {
         gone
     }
 
-    /// The slice that holds `from`, and those that follow it without a gap (Rule: R9, base ≤ asked offset < next).
+    /// Returns the slice that contains `from` and the contiguous slices after it (R9).
     pub fn references_from(&self, key: PartitionKey, from: Offset) -> impl Iterator<Item = IndexedSlice> {
         let mut expected = None;
         self.slices_from(key, from).take_while(move |slice| {
@@ -263,13 +268,13 @@ impl WalIndex {
         })
     }
 
-    /// First offset at or above `from` that some slice holds: bytes need to be read only up to there.
+    /// Returns the first indexed offset at or above `from`. Direct replication is needed only up to there.
     #[must_use]
     pub fn next_held(&self, key: PartitionKey, from: Offset) -> Option<Offset> {
         self.slices_from(key, from).next().map(|slice| slice.base.max(from))
     }
 
-    /// Slices that reach over `from`, in the order of their offsets.
+    /// Iterates over the slices that end after `from`, in offset order.
     fn slices_from(&self, key: PartitionKey, from: Offset) -> impl Iterator<Item = IndexedSlice> {
         let old = &self.old;
         self.rings.get(&key).into_iter().flat_map(move |ring| {
@@ -278,7 +283,7 @@ impl WalIndex {
         })
     }
 
-    /// Bytes that the index takes, as counted against its budget.
+    /// Returns the memory that the index counts against its budget.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.arrivals.len() * SLICE_BYTES + self.old.bytes()

@@ -1,4 +1,4 @@
-//! Single rules of the log.
+//! Tests of individual log behaviours.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ use crate::log::{
 };
 
 #[test]
-fn a_topic_with_append_time_gets_the_brokers_time_and_a_right_checksum() {
+fn log_append_time_sets_broker_timestamp_and_valid_checksum() {
     Site::new(1).run(async {
         let settings = LogSettings { timestamp_type: TimestampType::LogAppendTime, ..small_segments() };
         let log = open(settings, closed()).await;
@@ -48,14 +48,14 @@ fn a_topic_with_append_time_gets_the_brokers_time_and_a_right_checksum() {
 }
 
 #[test]
-fn a_duplicate_is_answered_with_the_offsets_of_its_original_before_that_is_stored() {
+fn duplicate_returns_original_offsets_before_original_is_written() {
     Site::new(2).run(async {
         let log = open(small_segments(), closed()).await;
         log.append_as_leader(&produced(1, 0, 0, 5), epoch(0), 0).unwrap();
         let first = log.append_as_leader(&produced(1, 0, 5, 5), epoch(0), 0).unwrap();
         let again = log.append_as_leader(&produced(1, 0, 5, 5), epoch(0), 0).unwrap();
         assert_eq!((again.base, again.next, again.kind), (first.base, first.next, AppendedAs::Duplicate));
-        assert!(log.stored() < again.next, "the caller waits for the original (R4)");
+        assert!(log.stored() < again.next, "the caller must wait for the original (R4)");
         assert_eq!(log.appended(), offset(10));
         let old = log.append_as_leader(&produced(1, 0, 20, 5), epoch(0), 0);
         assert!(matches!(old, Err(AppendError::Producer(ProducerError::OutOfOrder { expected: 10, .. }))));
@@ -64,7 +64,7 @@ fn a_duplicate_is_answered_with_the_offsets_of_its_original_before_that_is_store
 }
 
 #[test]
-fn a_producer_of_old_records_is_known_while_it_may_repeat_them() {
+fn active_producer_with_old_timestamps_does_not_expire() {
     Site::new(46).run(async {
         let log = open(small_segments(), closed()).await;
         append(&log, &produced(9, 0, 0, 2)).await;
@@ -72,12 +72,12 @@ fn a_producer_of_old_records_is_known_while_it_may_repeat_them() {
         let again = log.append_as_leader(&produced(9, 0, 0, 2), epoch(0), 0).unwrap();
         assert_eq!(again.kind, AppendedAs::Duplicate);
         log.expire_producers(wall_clock_ms());
-        assert_eq!(log.producer_ids(), 0, "it wrote nothing since the last look");
+        assert_eq!(log.producer_ids(), 0, "the producer has been idle since the last check");
     });
 }
 
 #[test]
-fn a_batch_larger_than_a_segment_is_refused() {
+fn batch_larger_than_segment_is_rejected() {
     Site::new(3).run(async {
         let log = open(small_segments(), closed()).await;
         let refused = log.append_as_leader(&batch(1, 17_000, 0), epoch(0), 0);
@@ -87,14 +87,14 @@ fn a_batch_larger_than_a_segment_is_refused() {
 }
 
 #[test]
-fn a_rolled_segment_is_cut_to_its_batches_and_its_files_stand() {
+fn rolled_segment_is_trimmed_and_has_index_and_snapshot_files() {
     let site = Site::new(4);
     site.run(async {
         let log = open(small_segments(), closed()).await;
         for number in 0..30 {
             append(&log, &batch(1, 1777, number)).await;
         }
-        // The roll's files are written behind; the flush waits for them.
+        // Segments are finalized in the background, and the flush waits for that.
         log.flush().await.unwrap();
     });
     let names = site.names();
@@ -116,7 +116,7 @@ fn a_rolled_segment_is_cut_to_its_batches_and_its_files_stand() {
 }
 
 #[test]
-fn segments_that_were_rolled_before_the_first_was_written_are_all_cut_to_their_batches() {
+fn segments_rolled_before_the_first_write_are_all_trimmed() {
     let site = Site::new(53);
     site.run(async {
         let arena = Arena::new(64 << 20);
@@ -139,19 +139,22 @@ fn segments_that_were_rolled_before_the_first_was_written_are_all_cut_to_their_b
 }
 
 #[test]
-fn a_segment_rolls_when_its_first_record_is_too_old_for_the_next() {
+fn segment_rolls_when_timestamps_span_segment_ms() {
     Site::new(5).run(async {
         let roll = RollSettings { bytes: 1 << 20, age: Duration::from_secs(10) };
         let log = open(LogSettings { roll, ..small_segments() }, closed()).await;
         for timestamp_ms in [1000, 11_000, 11_001, 21_002, 90_000_000_000, 21_003] {
             append(&log, &batch(1, 10, timestamp_ms)).await;
         }
-        assert_eq!(log.segments(), 4, "at 11,001, 21,002 and the far future; what follows that does not roll again");
+        assert_eq!(log.segments(), 4, "rolls at 11,001, 21,002 and the far-future timestamp, but not after it");
         log.roll_if_due(90_000_010_001).await.unwrap();
         assert_eq!(log.segments(), 5);
-        // What belongs to a closed segment is written behind; the flush waits for it.
+        // Segments are finalized in the background, and the flush waits for that.
         log.flush().await.unwrap();
-        assert!(log.closed_behind(offset(5), log.stored()).is_some(), "it is closed though nothing was appended");
+        assert!(
+            log.closed_behind(offset(5), log.stored()).is_some(),
+            "the segment is finalized without a further append"
+        );
         log.roll_if_due(99_000_010_001).await.unwrap();
         assert_eq!(log.segments(), 5, "an empty segment is not rolled");
         append(&log, &batch(1, 10, 5)).await;
@@ -160,7 +163,7 @@ fn a_segment_rolls_when_its_first_record_is_too_old_for_the_next() {
 }
 
 #[test]
-fn old_records_that_are_written_now_do_not_close_a_segment_at_each_look() {
+fn old_timestamps_do_not_roll_a_segment_at_every_check() {
     Site::new(45).run(async {
         let roll = RollSettings { bytes: 1 << 20, age: Duration::from_secs(10) };
         let log = open(LogSettings { roll, ..small_segments() }, closed()).await;
@@ -178,7 +181,7 @@ fn old_records_that_are_written_now_do_not_close_a_segment_at_each_look() {
 }
 
 #[test]
-fn a_restart_does_not_make_the_last_segment_younger() {
+fn restart_preserves_age_of_active_segment() {
     Site::new(47).run(async {
         let roll = RollSettings { bytes: 1 << 20, age: Duration::from_secs(10) };
         let settings = LogSettings { roll, ..small_segments() };
@@ -196,7 +199,7 @@ fn a_restart_does_not_make_the_last_segment_younger() {
 }
 
 #[test]
-fn after_a_kill_an_acknowledged_batch_is_a_duplicate_and_the_next_one_follows() {
+fn producer_state_survives_process_crash() {
     let site = Site::new(6);
     site.run(async {
         let log = open(small_segments(), closed()).await;
@@ -213,9 +216,9 @@ fn after_a_kill_an_acknowledged_batch_is_a_duplicate_and_the_next_one_follows() 
     });
 }
 
-/// What is read at a time ends within a header, most of whose first bytes are zeros.
+/// The scan buffer ends inside a batch header, whose leading bytes are zeros and look like padding.
 #[test]
-fn a_log_is_read_on_wherever_a_read_ends_within_a_header() {
+fn recovery_continues_when_scan_buffer_ends_inside_a_header() {
     for missing in 1..=9 {
         let site = Site::new(9);
         let settings = LogSettings { roll: RollSettings { bytes: 8 << 20, age: Duration::MAX }, ..small_segments() };
@@ -242,14 +245,14 @@ fn a_log_is_read_on_wherever_a_read_ends_within_a_header() {
 }
 
 #[test]
-fn every_batch_in_flight_is_a_duplicate_after_a_restart_or_a_cut_whatever_others_wrote_since() {
+fn all_in_flight_batches_are_deduplicated_after_restart_or_truncation() {
     for how in 0..3 {
         let site = Site::new(8);
         site.run(async move {
             let log = open(small_segments(), closed()).await;
             for number in 0..5 {
                 append(&log, &produced(1, 0, number * 10, 10)).await;
-                // A segment each: what a new leader looks at first tells of the last batch only.
+                // Put each batch in its own segment, so that the earlier ones are known only from the snapshot.
                 append(&log, &batch(1, 15_900, 0)).await;
             }
             log.flush().await.unwrap();
@@ -274,7 +277,7 @@ fn every_batch_in_flight_is_a_duplicate_after_a_restart_or_a_cut_whatever_others
 }
 
 #[test]
-fn when_everything_was_deleted_offsets_go_on_and_a_producer_may_start_anywhere() {
+fn offsets_continue_and_producers_reset_after_all_records_are_deleted() {
     for crash in [false, true] {
         let site = Site::new(7);
         site.run(async move {
@@ -303,12 +306,12 @@ fn when_everything_was_deleted_offsets_go_on_and_a_producer_may_start_anywhere()
 }
 
 #[test]
-fn retention_by_size_takes_the_oldest_segments_and_their_files() {
+fn size_retention_deletes_oldest_segments_and_their_files() {
     let site = Site::new(8);
     site.run(async {
         let retention = RetentionSettings { bytes: Some(20_000), age: Some(Duration::from_secs(1)) };
         let log = open(LogSettings { retention, ..small_segments() }, closed()).await;
-        // A clock that runs ahead: by age nothing would ever go.
+        // Use future timestamps, so that time-based retention never applies.
         for number in 0..40 {
             append(&log, &batch(1, 1777, 9_000_000_000_000 + number)).await;
         }
@@ -316,7 +319,7 @@ fn retention_by_size_takes_the_oldest_segments_and_their_files() {
         assert_eq!(
             log.apply_retention(0, Offset::ZERO).await.unwrap(),
             Offset::ZERO,
-            "nothing above the high watermark goes"
+            "records above the high watermark are retained"
         );
         let start = log.apply_retention(0, log.stored()).await.unwrap();
         assert!(log.segments() < segments && log.bytes() >= 20_000 && start > Offset::ZERO);
@@ -334,26 +337,26 @@ fn retention_by_size_takes_the_oldest_segments_and_their_files() {
 }
 
 #[test]
-fn the_last_records_leave_the_disk_in_time_once_they_are_copied_though_nothing_is_appended() {
+fn idle_active_segment_is_rolled_and_deleted_after_upload() {
     Site::new(43).run(async {
         let retention = RetentionSettings { bytes: None, age: Some(Duration::from_secs(5)) };
         let settings = LogSettings { retention, older: Older::InTier, deletes_copied_only: true, ..small_segments() };
         let log = open(settings, closed()).await;
         append(&log, &batch(3, 10, 1000)).await;
         log.apply_retention(6002, Offset::ZERO).await.unwrap();
-        assert_eq!(log.segments(), 1, "the newest is young enough");
+        assert_eq!(log.segments(), 1, "the newest record has not expired");
         log.apply_retention(6003, Offset::ZERO).await.unwrap();
-        // What belongs to a closed segment is written behind; the flush waits for it.
+        // Segments are finalized in the background, and the flush waits for that.
         log.flush().await.unwrap();
         assert_eq!(log.closed_behind(Offset::ZERO, log.stored()).map(|segment| segment.next), Some(offset(3)));
-        assert_eq!(log.local_start(), Offset::ZERO, "nobody else has them");
+        assert_eq!(log.local_start(), Offset::ZERO, "the segment has not been uploaded yet");
         log.apply_retention(6003, offset(3)).await.unwrap();
         assert_eq!((log.start(), log.local_start()), (Offset::ZERO, offset(3)));
     });
 }
 
 #[test]
-fn a_last_record_from_the_future_leaves_the_disk_as_well() {
+fn active_segment_with_future_timestamp_is_deleted_after_upload() {
     Site::new(45).run(async {
         let retention = RetentionSettings { bytes: None, age: Some(Duration::from_secs(5)) };
         let settings = LogSettings { retention, older: Older::InTier, deletes_copied_only: true, ..small_segments() };
@@ -361,9 +364,9 @@ fn a_last_record_from_the_future_leaves_the_disk_as_well() {
         let now_ms = wall_clock_ms();
         append(&log, &batch(1, 10, now_ms + 3_600_000)).await;
         log.apply_retention(now_ms + 4000, Offset::ZERO).await.unwrap();
-        assert_eq!(log.segments(), 1, "it came a moment ago");
+        assert_eq!(log.segments(), 1, "the segment was created recently");
         log.apply_retention(now_ms + 6000, Offset::ZERO).await.unwrap();
-        assert_eq!(log.segments(), 2, "it may be copied now");
+        assert_eq!(log.segments(), 2, "the segment is rolled for upload");
         log.flush().await.unwrap();
         log.apply_retention(now_ms + 12_000, offset(1)).await.unwrap();
         assert_eq!((log.start(), log.local_start()), (Offset::ZERO, offset(1)));
@@ -371,13 +374,13 @@ fn a_last_record_from_the_future_leaves_the_disk_as_well() {
 }
 
 #[test]
-fn retention_and_flush_get_their_turn_beside_a_busy_writer() {
+fn busy_writer_does_not_starve_retention_or_flush() {
     Site::new(20).run(async {
         let retention = RetentionSettings { bytes: Some(3 << 20), age: None };
         let roll = RollSettings { bytes: 1 << 20, age: Duration::from_hours(1) };
         let log = open(LogSettings { retention, roll, ..small_segments() }, closed()).await;
         let busy = log.clone();
-        // A producer that never leaves the writer without work.
+        // Keep the writer continuously busy.
         let producer = spawn(Class::Foreground, async move {
             for number in 0.. {
                 if busy.append_as_leader(&batch(1, 4000, number), epoch(0), 0).is_err() {
@@ -389,8 +392,11 @@ fn retention_and_flush_get_their_turn_beside_a_busy_writer() {
         for _ in 0..20 {
             sakia_io::sleep(Duration::from_millis(5)).await;
             let soon = Duration::from_millis(200);
-            sakia_io::timeout(soon, log.apply_retention(0, log.stored())).await.expect("in time").unwrap();
-            sakia_io::timeout(soon, log.flush()).await.expect("in time").unwrap();
+            sakia_io::timeout(soon, log.apply_retention(0, log.stored()))
+                .await
+                .expect("retention must not starve")
+                .unwrap();
+            sakia_io::timeout(soon, log.flush()).await.expect("flush must not starve").unwrap();
         }
         assert!(log.start() > Offset::ZERO);
         drop(producer);
@@ -398,7 +404,7 @@ fn retention_and_flush_get_their_turn_beside_a_busy_writer() {
 }
 
 #[test]
-fn a_time_is_found_inside_a_batch_compressed_or_not() {
+fn timestamp_search_finds_records_inside_batches_for_all_codecs() {
     Site::new(9).run(async {
         let log = open(small_segments(), closed()).await;
         for compression in
@@ -420,14 +426,18 @@ fn a_time_is_found_inside_a_batch_compressed_or_not() {
         assert_eq!(find(TimestampQuery::Max).await, Some((12_009, offset(13))));
         assert_eq!(find(TimestampQuery::At(12_010)).await, None);
         let bounded = log.offset_for_timestamp(TimestampQuery::At(12_005), offset(12)).await.unwrap();
-        assert_eq!(bounded, None, "above the bound nothing is found");
+        assert_eq!(bounded, None, "records at or above the bound are ignored");
         log.advance_start(offset(1));
-        assert_eq!(find(TimestampQuery::At(0)).await, Some((9, offset(1))), "nothing below the start is found");
+        assert_eq!(
+            find(TimestampQuery::At(0)).await,
+            Some((9, offset(1))),
+            "records below the log start offset are ignored"
+        );
     });
 }
 
 #[test]
-fn a_follower_takes_only_what_continues_its_log() {
+fn follower_append_must_continue_the_log() {
     Site::new(10).run(async {
         let log = open(small_segments(), closed()).await;
         let first = replicated(&batch(5, 10, 0), offset(0), epoch(3));
@@ -446,22 +456,22 @@ fn a_follower_takes_only_what_continues_its_log() {
         let whole = torn.len();
         torn.extend_from_slice(&replicated(&batch(1, 10, 0), offset(6), epoch(3))[..70]);
         assert_eq!(refusal(&torn, Continuation::Exact), Refusal::NotWhole { good: whole });
-        assert_eq!(log.appended(), offset(5), "nothing of a refused reply is kept");
+        assert_eq!(log.appended(), offset(5), "a rejected append leaves the log unchanged");
 
         assert_eq!(log.append_as_follower(&gap, Continuation::OverGaps).unwrap(), offset(10));
         store(&log).await;
         for asked in 5..10 {
             let read = log.read(offset(asked), offset(10), 10_000, AtLeastOne::Yes).await.unwrap();
-            assert_eq!(outline(&read.bytes.concat()), vec![(8, 10, 3)], "asked for {asked} in the gap");
+            assert_eq!(outline(&read.bytes.concat()), vec![(8, 10, 3)], "read from offset {asked} in the gap");
         }
         log.release_if_idle(Duration::ZERO);
         let read = log.read(offset(6), offset(10), 10_000, AtLeastOne::Yes).await.unwrap();
-        assert_eq!(outline(&read.bytes.concat()), vec![(8, 10, 3)], "and from disk");
+        assert_eq!(outline(&read.bytes.concat()), vec![(8, 10, 3)], "read from disk");
     });
 }
 
 #[test]
-fn the_epoch_of_a_leader_that_wrote_nothing_counts_as_the_latest() {
+fn leader_epoch_without_records_counts_as_latest() {
     Site::new(11).run(async {
         let log = open(small_segments(), closed()).await;
         log.begin_epoch(epoch(4));
@@ -483,7 +493,7 @@ async fn append_in(log: &Log, leader_epoch: i32) {
 }
 
 #[test]
-fn what_is_appended_but_not_stored_is_lent_and_not_read() {
+fn unwritten_records_can_be_leased_but_not_read() {
     Site::new(12).run(async {
         let log = open(small_segments(), closed()).await;
         append(&log, &batch(2, 10, 0)).await;
@@ -494,20 +504,16 @@ fn what_is_appended_but_not_stored_is_lent_and_not_read() {
         let read = log.read(offset(2), offset(6), 1000, AtLeastOne::Yes).await.unwrap();
         assert!(read.is_empty() && read.next == offset(2));
         let lent = log.lend(offset(0), 1 << 20).unwrap();
-        assert_eq!((lent.next, lent.max_timestamp_ms), (offset(4), 51), "a lease ends where the epoch does");
+        assert_eq!((lent.next, lent.max_timestamp_ms), (offset(4), 51), "a lease ends at the epoch boundary");
         let next = log.lend(lent.next, 1).unwrap();
         assert_eq!((next.next, next.leader_epoch), (offset(6), epoch(1)));
         assert!(log.lend(offset(6), 1).is_none());
-        assert_eq!(
-            log.end_of_epoch(epoch(0)),
-            Some((epoch(0), offset(2))),
-            "offsets that leave are stored offsets (R1)"
-        );
+        assert_eq!(log.end_of_epoch(epoch(0)), Some((epoch(0), offset(2))), "only written offsets are reported (R1)");
     });
 }
 
 #[test]
-fn batches_that_arrive_during_a_write_go_together_in_the_next() {
+fn appends_during_a_write_are_grouped_into_the_next_write() {
     Site::new(13).run(async {
         let log =
             Log::open(FOLDER.as_ref(), "orders", key(), small_segments(), Arena::new(1 << 20), closed()).await.unwrap();
@@ -532,12 +538,12 @@ fn batches_that_arrive_during_a_write_go_together_in_the_next() {
 }
 
 #[test]
-fn a_writer_dropped_in_the_middle_of_a_write_takes_the_log_offline() {
+fn cancelled_write_takes_the_log_offline() {
     Site::new(14).run(async {
         let log =
             Log::open(FOLDER.as_ref(), "orders", key(), small_segments(), Arena::new(1 << 20), closed()).await.unwrap();
         append_without_writer(&log);
-        // Opening the file takes one wait, the write itself the next; whichever is cut short, nothing is acknowledged.
+        // The timeouts cancel either opening the file or the write itself. Neither may advance the written offset.
         for micros in [1, 30, 200, 2000] {
             let _ = sakia_io::timeout(Duration::from_micros(micros), log.write_next()).await;
         }
@@ -551,7 +557,7 @@ fn append_without_writer(log: &Log) {
 }
 
 #[test]
-fn an_idle_log_holds_no_chunk_and_goes_on_in_the_same_block() {
+fn idle_log_releases_chunks_and_resumes_in_the_same_block() {
     Site::new(15).run(async {
         let arena = Arena::new(1 << 20);
         let log = Log::open(FOLDER.as_ref(), "orders", key(), small_segments(), arena.clone(), closed()).await.unwrap();
@@ -571,7 +577,7 @@ fn an_idle_log_holds_no_chunk_and_goes_on_in_the_same_block() {
 }
 
 #[test]
-fn a_log_without_memory_refuses_and_goes_on_when_there_is_some() {
+fn append_fails_without_memory_and_succeeds_after_release() {
     Site::new(16).run(async {
         let arena = Arena::new(64 * 1024);
         let log = Log::open(FOLDER.as_ref(), "orders", key(), small_segments(), arena.clone(), closed()).await.unwrap();
@@ -587,7 +593,7 @@ fn a_log_without_memory_refuses_and_goes_on_when_there_is_some() {
 }
 
 #[test]
-fn a_flush_syncs_a_segment_that_was_rolled_for_a_batch_without_room() {
+fn flush_syncs_segment_rolled_by_a_rejected_append() {
     for seed in 0..20 {
         let site = Site::new(seed);
         let point = site.run(async {
@@ -597,7 +603,7 @@ fn a_flush_syncs_a_segment_that_was_rolled_for_a_batch_without_room() {
                 log.append_as_leader(&batch(1, 3000, number), epoch(0), 0).unwrap();
                 log.write_next().await.unwrap();
             }
-            // It needs a chunk of its own in the next segment, and the first one holds all the memory.
+            // This batch needs a new chunk in the next segment, but the first chunk holds all the memory.
             let refused = log.append_as_leader(&batch(1, 3000, 5), epoch(0), 0);
             assert!(matches!(refused, Err(AppendError::Busy(_))));
             assert_eq!(log.segments(), 2);
@@ -613,7 +619,7 @@ fn a_flush_syncs_a_segment_that_was_rolled_for_a_batch_without_room() {
 }
 
 #[test]
-fn a_flush_covers_a_segment_that_is_rolled_before_it_is_written() {
+fn flush_covers_segment_rolled_before_it_is_written() {
     Site::new(48).run(async {
         let roll = RollSettings { bytes: 100_000, ..small_segments().roll };
         let settings = LogSettings { roll, ..small_segments() };
@@ -623,17 +629,17 @@ fn a_flush_covers_a_segment_that_is_rolled_before_it_is_written() {
         let flushed = log.clone();
         let flushing = spawn(Class::Foreground, async move { flushed.flush().await });
         sakia_io::sleep(Duration::from_millis(1)).await;
-        // More than one write covers.
+        // Append more than one write can cover.
         for number in (1..).take_while(|_| log.segments() == 1) {
             log.append_as_leader(&batch(1, 3000, number), epoch(0), 0).unwrap();
         }
         drop(busy);
-        assert!(flushing.await.unwrap() >= offset(1), "what was appended before is synced");
+        assert!(flushing.await.unwrap() >= offset(1), "records appended before the flush are synced");
     });
 }
 
 #[test]
-fn a_flush_writes_the_index_of_its_own_segment_though_that_is_rolled_meanwhile() {
+fn flush_writes_correct_index_during_concurrent_roll() {
     let site = Site::new(49);
     let disk = site.machine.disk();
     site.run(async move {
@@ -643,19 +649,23 @@ fn a_flush_writes_the_index_of_its_own_segment_though_that_is_rolled_meanwhile()
         }
         let flushed = log.clone();
         let flushing = spawn(Class::Foreground, async move { flushed.flush().await });
-        // By now it syncs.
+        // Let the flush reach its sync.
         sakia_io::yield_now().await;
         for number in (7..).take_while(|_| log.segments() == 1) {
             log.append_as_leader(&batch(1, 1777, number), epoch(0), 0).unwrap();
         }
         flushing.await.unwrap();
         let index = disk.content(Site::path("00000000000000000000.index")).unwrap();
-        assert_eq!(index.len(), 2 * OFFSET_ENTRY_BYTES, "seven batches have two, the next segment has none");
+        assert_eq!(
+            index.len(),
+            2 * OFFSET_ENTRY_BYTES,
+            "seven batches yield two entries, and the next segment has none"
+        );
     });
 }
 
 #[test]
-fn with_flush_messages_of_one_what_is_stored_survives_a_power_loss() {
+fn flush_messages_of_one_makes_written_records_survive_power_loss() {
     for seed in 0..60 {
         let site = Site::new(seed);
         let stored = shared(Offset::ZERO);
@@ -667,7 +677,7 @@ fn with_flush_messages_of_one_what_is_stored_survives_a_power_loss() {
                 *seen.borrow_mut() = log.stored();
             }
         });
-        // Each batch may be the last one, also the first of a segment.
+        // Crash after a different batch for each seed, including the first batch of a segment.
         let until = offset(2 + i64::try_from(seed).unwrap());
         site.world.run_until(Duration::from_secs(60), |_| *stored.borrow() >= until).unwrap();
         assert!(!client.is_done());
@@ -679,7 +689,7 @@ fn with_flush_messages_of_one_what_is_stored_survives_a_power_loss() {
 }
 
 #[test]
-fn a_closed_log_answers_questions_and_refuses_the_rest() {
+fn closed_log_allows_accessors_and_rejects_operations() {
     Site::new(17).run(async {
         let log = open(small_segments(), closed()).await;
         append(&log, &batch(2, 10, 0)).await;
@@ -688,7 +698,7 @@ fn a_closed_log_answers_questions_and_refuses_the_rest() {
         assert!(matches!(log.close().await, Err(LogError::Closed)));
         assert!(matches!(log.flush().await, Err(LogError::Closed)));
         assert!(matches!(log.roll_if_due(i64::MAX).await, Err(LogError::Closed)));
-        assert_eq!(log.segments(), 1, "the one that was closed is the last");
+        assert_eq!(log.segments(), 1, "a closed log does not roll");
         assert!(matches!(log.write_next().await, Err(LogError::Closed)));
         assert!(matches!(log.read(offset(0), offset(2), 1, AtLeastOne::Yes).await, Err(LogError::Closed)));
         let refused = log.append_as_leader(&batch(2, 10, 0), epoch(0), 0);
@@ -697,14 +707,14 @@ fn a_closed_log_answers_questions_and_refuses_the_rest() {
 }
 
 #[test]
-fn a_log_is_closed_in_the_midst_of_a_write_and_holds_what_was_appended() {
+fn close_during_write_persists_all_appended_records() {
     let site = Site::new(52);
     site.run(async {
         let log = open(small_segments(), closed()).await;
         for number in 0..12 {
             log.append_as_leader(&batch(1, 1777, number), epoch(0), 0).unwrap();
         }
-        // The writer has begun, and more comes.
+        // Start a write, and append more while it is in flight.
         sakia_io::yield_now().await;
         log.append_as_leader(&batch(1, 1777, 12), epoch(0), 0).unwrap();
         log.close().await.unwrap();
@@ -713,7 +723,7 @@ fn a_log_is_closed_in_the_midst_of_a_write_and_holds_what_was_appended() {
 }
 
 #[test]
-fn a_restart_at_another_offset_is_empty_there_and_stays() {
+fn full_truncation_to_new_offset_survives_restart() {
     let site = Site::new(18);
     site.run(async {
         let log = open(small_segments(), closed()).await;
@@ -740,7 +750,7 @@ fn a_restart_at_another_offset_is_empty_there_and_stays() {
 }
 
 #[test]
-fn what_is_missing_before_the_first_segment_comes_back_and_a_restart_knows_of_it() {
+fn backfill_restores_earlier_records_across_restart() {
     let older = || -> [Bytes; 3] {
         let written = [(produced(1, 0, 0, 10), 0), (produced(2, 0, 0, 10), 10), (produced(1, 0, 10, 10), 20)];
         written.map(|(batch, base)| replicated(&batch, offset(base), epoch(1)))
@@ -769,7 +779,11 @@ fn what_is_missing_before_the_first_segment_comes_back_and_a_restart_knows_of_it
         let log = open(small_segments(), how).await;
         assert_eq!((log.start(), log.local_start(), log.lacks_older()), (offset(5), offset(10), true));
         let again = log.append_as_leader(&produced(1, 0, 0, 10), epoch(1), 0).unwrap();
-        assert_eq!((again.kind, again.base), (AppendedAs::Duplicate, offset(0)), "its original is not back yet");
+        assert_eq!(
+            (again.kind, again.base),
+            (AppendedAs::Duplicate, offset(0)),
+            "the original has not been backfilled yet"
+        );
         let [first, ..] = older();
         assert!(!log.older_is_back().await.unwrap());
         log.put_before(vec![first]).await.unwrap();
@@ -783,7 +797,7 @@ fn what_is_missing_before_the_first_segment_comes_back_and_a_restart_knows_of_it
     assert!(!site.names().iter().any(|name| name.starts_with("older")));
 }
 
-/// A log that lacks its first records, and has five segments behind them.
+/// Creates a log that needs backfill and has five segments after the missing records.
 async fn begun_late(folder: &str) -> Log {
     let log = open_in(folder.as_ref(), small_segments(), closed()).await;
     log.expect_older(offset(5)).await.unwrap();
@@ -801,26 +815,30 @@ async fn retain(log: &Log, retention: RetentionSettings, older: Older, now_ms: i
 }
 
 #[test]
-fn what_is_missing_goes_with_the_first_segment_that_retention_takes() {
+fn missing_records_expire_with_the_first_deleted_segment() {
     let site = Site::new(42);
     site.run(async {
         let now_ms = wall_clock_ms();
         let log = begun_late("/data/orders-1").await;
         let by_size = RetentionSettings { bytes: Some(20_000), age: None };
-        assert_eq!(retain(&log, by_size, Older::InTier, now_ms).await, (offset(5), true), "it would still start there");
+        assert_eq!(
+            retain(&log, by_size, Older::InTier, now_ms).await,
+            (offset(5), true),
+            "retention is deferred during backfill with tiered storage"
+        );
         let (start, lacks) = retain(&log, by_size, Older::Gone, now_ms).await;
         assert!(start > offset(30) && start == log.kept_from() && !lacks && log.bytes() >= 20_000);
         let log = begun_late("/data/orders-2").await;
         let by_age = RetentionSettings { bytes: None, age: Some(Duration::from_hours(1)) };
         let later_ms = now_ms + 2 * 3_600_000;
-        // Its records are of 1970, and those that are missing may be newer.
+        // The local records have timestamps from 1970, but the missing ones may be newer.
         assert_eq!(retain(&log, by_age, Older::Gone, now_ms).await, (offset(5), true));
         assert_eq!(retain(&log, by_age, Older::Gone, later_ms).await, (offset(70), false));
     });
 }
 
 #[test]
-fn a_log_is_cut_although_retention_goes_beyond_the_cut_meanwhile() {
+fn truncation_succeeds_when_retention_concurrently_passes_its_offset() {
     Site::new(50).run(async {
         let retention = RetentionSettings { bytes: Some(0), age: None };
         let log = open(LogSettings { retention, ..small_segments() }, closed()).await;
@@ -841,7 +859,7 @@ fn a_log_is_cut_although_retention_goes_beyond_the_cut_meanwhile() {
 }
 
 #[test]
-fn a_log_that_joins_the_slow_store_while_retention_waits_keeps_what_is_not_copied() {
+fn enabling_tiering_during_retention_keeps_local_segments() {
     Site::new(43).run(async {
         let retention = RetentionSettings { bytes: Some(0), age: None };
         let log = open(LogSettings { retention, ..small_segments() }, closed()).await;
@@ -862,7 +880,7 @@ fn a_log_that_joins_the_slow_store_while_retention_waits_keeps_what_is_not_copie
 }
 
 #[test]
-fn a_log_that_joins_the_slow_store_while_its_last_segment_is_to_go_has_that_one_closed() {
+fn enabling_tiering_during_retention_finalizes_the_rolled_segment() {
     Site::new(44).run(async {
         let retention = RetentionSettings { bytes: None, age: Some(Duration::from_secs(5)) };
         let log = open(LogSettings { retention, ..small_segments() }, closed()).await;
@@ -876,14 +894,14 @@ fn a_log_that_joins_the_slow_store_while_its_last_segment_is_to_go_has_that_one_
         log.change_settings(LogSettings { retention, older, deletes_copied_only, ..small_segments() });
         drop(busy);
         assert_eq!(retaining.await.unwrap(), Offset::ZERO);
-        // Nothing is appended any more, and what belongs to a closed segment is written behind.
+        // Wait for background finalization, which must happen without a further append.
         sakia_io::sleep(Duration::from_secs(1)).await;
         assert_eq!(log.closed_behind(Offset::ZERO, log.stored()).map(|segment| segment.next), Some(offset(3)));
     });
 }
 
 #[test]
-fn who_still_copies_a_deleted_log_does_not_take_its_disk_for_failed() {
+fn snapshot_of_deleted_log_does_not_take_it_offline() {
     Site::new(44).run(async {
         let log = open(small_segments(), closed()).await;
         append(&log, &batch(3, 10, 0)).await;
@@ -895,7 +913,7 @@ fn who_still_copies_a_deleted_log_does_not_take_its_disk_for_failed() {
 }
 
 #[test]
-fn who_still_copies_a_log_that_was_cut_leaves_no_producers_of_what_is_gone() {
+fn snapshot_beyond_truncated_end_is_not_written() {
     let site = Site::new(51);
     site.run(async {
         let log = open(small_segments(), closed()).await;
@@ -909,7 +927,7 @@ fn who_still_copies_a_log_that_was_cut_leaves_no_producers_of_what_is_gone() {
 }
 
 #[test]
-fn data_folders_are_locked_listed_and_remember_what_was_written() {
+fn log_dir_is_locked_lists_partitions_and_restores_checkpoints() {
     use crate::log::checkpoint::{CleanStop, OffsetCheckpoint};
     use crate::log::folder::{Checkpoints, DataFolder, PartitionFolder, delete_partition, partitions};
     let site = Site::new(19);
@@ -948,7 +966,7 @@ fn data_folders_are_locked_listed_and_remember_what_was_written() {
         assert_eq!(folder.opening(&again), expected);
         assert!(
             !sakia_io::fs::exists("/data/.kafka_cleanshutdown".as_ref()).await.unwrap(),
-            "the mark is gone at once"
+            "opening removes the marker"
         );
         delete_partition(folder.path(), &again, 5).await.unwrap();
         assert_eq!(partitions(folder.path()).await.unwrap(), vec![]);
@@ -956,7 +974,7 @@ fn data_folders_are_locked_listed_and_remember_what_was_written() {
 }
 
 #[test]
-fn the_writer_tells_what_a_flush_has_written() {
+fn writer_reports_offset_written_by_flush() {
     Site::new(40).run(async {
         let arena = Arena::new(64 << 20);
         let log =
@@ -964,8 +982,8 @@ fn the_writer_tells_what_a_flush_has_written() {
         log.append_as_leader(&batch(3, 50, 0), epoch(0), 0).unwrap();
         log.flush().await.unwrap();
         let told = sakia_io::timeout(Duration::from_secs(1), log.write_next()).await;
-        assert_eq!(told.expect("the end has moved").unwrap(), offset(3));
+        assert_eq!(told.expect("the written offset advanced").unwrap(), offset(3));
         let silent = sakia_io::timeout(Duration::from_secs(1), log.write_next()).await;
-        assert!(silent.is_err(), "each end is told once");
+        assert!(silent.is_err(), "each written offset is reported once");
     });
 }

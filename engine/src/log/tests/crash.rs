@@ -1,7 +1,8 @@
-//! Every write may be the last: the machine stops at each step of a program, by kill or power loss, and the log is opened again.
+//! Crash recovery tests. A random workload is stopped at every step by a process kill or a power loss, and the log is
+//! reopened.
 //!
-//! After a kill the log holds everything that was stored; after a power loss everything below the recovery point; in both cases a
-//! prefix of what was appended, with the epochs and producers that a replay of that prefix gives.
+//! After a kill, the log must have every written record. After a power loss, it must have everything below the recovery
+//! point. In both cases it must be a prefix of what was appended, with the epochs and producer state of that prefix.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,24 +20,24 @@ use super::harness::{
 use crate::log::producers::Producers;
 use crate::log::{Continuation, LastRun, Log, LogError, Opening};
 
-/// Every batch ever appended that is not cut off, with (base, next, epoch).
+/// Every appended batch that has not been truncated, with its `(base, next, epoch)`.
 #[derive(Clone, Default)]
 struct Lineage(Vec<(Outline, Bytes)>);
 
 type Outline = (i64, i64, i32);
 
-/// What the world outside knows of the log.
+/// The expected state of the log, kept outside the simulated machine so that it survives crashes.
 #[derive(Default)]
 struct Ledger {
     lineage: Lineage,
-    /// While a truncation runs, the log may hold the old one.
+    /// The history before a truncation in progress. A crash may leave either history.
     before_cut: Option<Lineage>,
     stored: i64,
     synced: i64,
     start: i64,
-    /// How the machine stopped last.
+    /// How the machine last stopped.
     last_run: LastRun,
-    /// What the owner wrote into its checkpoint files.
+    /// This field and the next two model the broker's checkpoint files.
     recovery_point: Option<i64>,
     high_watermark: Option<i64>,
     log_start: Option<i64>,
@@ -48,7 +49,7 @@ impl Lineage {
         self.0.last().map_or(0, |((_, next, _), _)| *next)
     }
 
-    /// A log that lost so much that it ends below its checkpointed start begins again there.
+    /// Models the reset of a log that ends below its checkpointed log start offset.
     fn restart(&mut self, start: i64) {
         let epoch = self.epoch();
         self.0 = vec![((start, start, epoch), Bytes::new())];
@@ -68,7 +69,7 @@ impl Lineage {
     }
 }
 
-/// Opens the log with a writer that tells the ledger what is stored.
+/// Opens the log with a writer task that records the written offset in the ledger.
 async fn open_watched(ledger: &Shared<Ledger>) -> Log {
     let how = {
         let ledger = ledger.borrow();
@@ -86,7 +87,7 @@ async fn open_watched(ledger: &Shared<Ledger>) -> Log {
     spawn(Class::Foreground, async move {
         while let Ok(stored) = writer.write_next().await {
             let mut ledger = ledger.borrow_mut();
-            // What is stored while the log is being cut is about to go.
+            // Records written during a truncation are about to be removed.
             if ledger.before_cut.is_none() {
                 ledger.stored = ledger.stored.max(stored.get());
             }
@@ -96,7 +97,7 @@ async fn open_watched(ledger: &Shared<Ledger>) -> Log {
     log
 }
 
-/// Random steps for ever; the crash ends it.
+/// Runs random operations until the machine crashes.
 async fn program(ledger: Shared<Ledger>, mut random: Random) {
     let log = open_watched(&ledger).await;
     loop {
@@ -107,7 +108,7 @@ async fn program(ledger: Shared<Ledger>, mut random: Random) {
         if random.chance(1, 3) {
             ledger.recovery_point = Some(log.recovery_point().get());
             ledger.log_start = Some(log.start().get());
-            // A high watermark is stored, and no log is cut below one.
+            // The high watermark never exceeds the written offset, and `truncate` lowers it with the log.
             ledger.high_watermark = Some(ledger.stored);
         }
     }
@@ -185,10 +186,10 @@ async fn truncate(log: &Log, ledger: &Shared<Ledger>, random: &mut Random) {
     log.truncate(Offset::new(to)).await.unwrap();
     let mut ledger = ledger.borrow_mut();
     ledger.before_cut = None;
-    // The owner lowers its checkpoints before it appends again.
+    // The broker lowers its checkpoints before it appends again.
     ledger.recovery_point = Some(log.recovery_point().get());
     ledger.log_start = Some(log.start().get());
-    // Sequences go on where the shorter log ends.
+    // The producer continues from its last remaining batch.
     ledger.sequence =
         known(&ledger.lineage).producer(ProducerId::new(9)).map_or(0, |p| p.window.last().unwrap().last_sequence + 1);
 }
@@ -201,7 +202,7 @@ fn known(lineage: &Lineage) -> Producers {
     producers
 }
 
-/// Opens the log after the crash and compares it with the ledger; the ledger then knows what is left.
+/// Reopens the log after a crash, checks it against the ledger, and updates the ledger to match what survived.
 async fn check(ledger: Shared<Ledger>, crash: Crash, seed: u64) {
     ledger.borrow_mut().last_run = if crash == Crash::Kill { LastRun::Killed } else { LastRun::Crashed };
     let log = open_watched(&ledger).await;
@@ -211,12 +212,12 @@ async fn check(ledger: Shared<Ledger>, crash: Crash, seed: u64) {
     let floor = if crash == Crash::Kill { ledger.stored } else { ledger.synced };
     let context = format!("seed {seed} {crash:?}: {start}..{} floor {floor}", log.stored());
     assert!(log.stored().get() >= floor, "{context}: acknowledged bytes are lost");
-    assert!(start <= ledger.start.max(ledger.log_start.unwrap_or(0)), "{context}: the start runs ahead");
+    assert!(start <= ledger.start.max(ledger.log_start.unwrap_or(0)), "{context}: the log start offset is too high");
     let candidates = [Some(&ledger.lineage), ledger.before_cut.as_ref()];
     let fits =
         |lineage: &&Lineage| lineage.from(start).starts_with(&read) && log.stored().get() <= lineage.end().max(start);
     let Some(lineage) = candidates.into_iter().flatten().find(fits) else {
-        panic!("{context}: {:?} is no prefix of {:?}", outline(&read), outline(&ledger.lineage.from(start)));
+        panic!("{context}: {:?} is not a prefix of {:?}", outline(&read), outline(&ledger.lineage.from(start)));
     };
     let mut left = lineage.clone();
     left.0.retain(|((_, next, _), _)| *next <= log.stored().get());
@@ -255,7 +256,7 @@ fn check_epochs(log: &Log, left: &Lineage, start: i64, context: &str) {
     }
 }
 
-/// Every batch that a producer may repeat is known, if it is still in the log.
+/// Checks that every retryable batch that is still in the log is in the producer state.
 fn check_producers(log: &Log, left: &Lineage, start: i64, context: &str) {
     let mut replayed = known(left);
     replayed.forget_below(Offset::new(start));
@@ -281,28 +282,28 @@ fn crash_at(seed: u64, operations: u64, crash: Crash) {
         site.machine.crash(crash);
         site.machine.up();
         site.run(check(Rc::clone(&ledger), crash, seed * 100 + round));
-        // The log that was opened for the check dies with its shard, like a process that is killed.
+        // Kill the process to discard the log that was opened for the check.
         site.machine.crash(Crash::Kill);
         site.machine.up();
     }
 }
 
 #[test]
-fn a_kill_at_any_step_loses_nothing_that_was_stored() {
+fn kill_at_any_step_loses_no_written_records() {
     for operations in 1..250 {
         crash_at(operations % 7, operations, Crash::Kill);
     }
 }
 
 #[test]
-fn a_power_loss_at_any_step_loses_nothing_below_the_recovery_point() {
+fn power_loss_at_any_step_loses_nothing_below_recovery_point() {
     for operations in 1..250 {
         crash_at(operations % 7, operations, Crash::PowerLoss);
     }
 }
 
 #[test]
-fn a_failed_write_or_sync_takes_the_log_offline_for_good_and_loses_nothing_that_was_stored() {
+fn failed_write_or_sync_takes_log_offline_and_keeps_written_records() {
     for seed in 0..40 {
         let site = Site::new(seed);
         let stored = {
@@ -349,7 +350,7 @@ fn a_failed_write_or_sync_takes_the_log_offline_for_good_and_loses_nothing_that_
 }
 
 #[test]
-fn a_sync_behind_a_failed_one_moves_no_recovery_point() {
+fn sync_after_failed_sync_does_not_advance_recovery_point() {
     let site = Site::new(1);
     let disk = site.machine.disk();
     site.run(async move {
@@ -358,7 +359,7 @@ fn a_sync_behind_a_failed_one_moves_no_recovery_point() {
         let flushed = log.clone();
         let flushing = spawn(Class::Foreground, async move { flushed.flush().await });
         sakia_io::sleep(Duration::from_millis(1)).await;
-        // A segment is rolled, and is to be settled behind the flush.
+        // Roll a segment, whose finalization queues behind the flush.
         for number in 0..12 {
             append(&log, &batch(1, 1777, number)).await;
         }
@@ -371,7 +372,7 @@ fn a_sync_behind_a_failed_one_moves_no_recovery_point() {
 }
 
 #[test]
-fn what_a_failed_sync_gave_up_is_written_again_by_the_next_start() {
+fn recovery_rewrites_data_dropped_by_failed_sync() {
     for seed in 0..20 {
         let site = Site::new(seed);
         let disk = site.machine.disk();
@@ -384,7 +385,7 @@ fn what_a_failed_sync_gave_up_is_written_again_by_the_next_start() {
             let point = log.flush().await.unwrap();
             disk.fail_syncs(Failing::next().on("orders-0"));
             let mut number = first;
-            // A segment may be rolled, and synced, before the log is flushed.
+            // A roll may trigger the failing sync before the flush does.
             while number < last && log.append_as_leader(&batch(2, 700, number), LeaderEpoch::ZERO, 0).is_ok() {
                 sakia_io::sleep(Duration::from_millis(1)).await;
                 number += 1;
@@ -412,11 +413,12 @@ fn what_a_failed_sync_gave_up_is_written_again_by_the_next_start() {
     }
 }
 
-/// Found once, each by a random crash: a recovery point at the base of a segment whose predecessor was synced but not cut (1063);
-/// lost bytes behind the end of the file that came back with the next power loss (6, 5241); an epoch file that knew an epoch whose
-/// records were lost (5).
+/// Regression seeds:
+/// - 1063: the recovery point is at the base of a segment whose predecessor was synced but not trimmed.
+/// - 6 and 5241: stale bytes beyond the end of the file reappear after a second power loss.
+/// - 5: the epoch checkpoint lists an epoch whose records were lost.
 #[test]
-fn crashes_that_found_something_once() {
+fn regression_seeds_recover() {
     for (seed, operations) in [(1063, 77), (6, 13), (5241, 40), (5, 61)] {
         crash_at(seed, operations, Crash::PowerLoss);
         crash_at(seed, operations, Crash::Kill);
@@ -424,7 +426,7 @@ fn crashes_that_found_something_once() {
 }
 
 #[test]
-fn many_seeds_crash_late() {
+fn late_crashes_recover_for_many_seeds() {
     for seed in 1000..1060 {
         for operations in [301, 450] {
             crash_at(seed, operations, if seed % 2 == 0 { Crash::Kill } else { Crash::PowerLoss });

@@ -1,4 +1,4 @@
-//! Spoiled files: a start never fails for them, and never believes them.
+//! Corruption tests: a corrupt file must neither prevent startup nor be trusted.
 
 use bytes::Bytes;
 use sakia_io::Arena;
@@ -11,13 +11,13 @@ use super::harness::{
 };
 use crate::log::{AtLeastOne, LastRun, Log, LogError, Opening, TimestampQuery};
 
-/// What a restart must not change.
+/// The observable state of a log, which a restart must preserve.
 struct Seen {
     start: Offset,
     end: Offset,
     bytes: Vec<u8>,
     epochs: Vec<Option<(i32, i64)>>,
-    /// Whether the last five batches of the producer are recognised, and which sequence comes next.
+    /// For each of the producer's ten batches, whether a retry would be detected as a duplicate.
     duplicates: Vec<bool>,
     times: Vec<Option<(i64, Offset)>>,
 }
@@ -49,7 +49,7 @@ async fn look(log: &Log) -> Seen {
     Seen { start: log.start(), end: log.stored(), bytes: read_all(log).await, epochs: ends, duplicates, times }
 }
 
-/// Four segments, three epochs, one producer, closed.
+/// Creates and closes a log with at least four segments, three epochs and one producer.
 fn closed_log(site: &Site) -> Seen {
     site.run(async {
         let log = open(small_segments(), closed()).await;
@@ -79,7 +79,7 @@ fn state_files(site: &Site) -> Vec<String> {
 }
 
 #[test]
-fn every_state_file_may_be_empty_garbled_or_missing_after_a_clean_stop() {
+fn any_state_file_may_be_empty_corrupt_or_missing_after_clean_shutdown() {
     let files = {
         let site = Site::new(1);
         closed_log(&site);
@@ -100,7 +100,7 @@ fn every_state_file_may_be_empty_garbled_or_missing_after_a_clean_stop() {
                 log.close().await.unwrap();
                 after
             });
-            before.assert_equals(&after, &format!("{name} spoiled by {spoil:?}"));
+            before.assert_equals(&after, &format!("{name} replaced with {spoil:?}"));
         }
     }
 }
@@ -117,9 +117,9 @@ fn all_state_files_may_be_missing_at_once() {
     }
 }
 
-/// As where files of several copies were mixed up.
+/// This can happen if an operator mixes files from different replicas or backups.
 #[test]
-fn a_producer_snapshot_of_a_later_end_is_not_believed() {
+fn producer_snapshot_from_later_offset_is_ignored() {
     let site = Site::new(12);
     let before = closed_log(&site);
     let snapshots: Vec<String> = state_files(&site).into_iter().filter(|name| name.ends_with(".snapshot")).collect();
@@ -128,17 +128,17 @@ fn a_producer_snapshot_of_a_later_end_is_not_believed() {
     snapshots.iter().for_each(|name| site.write_file(name, newest.clone()));
     let how = Opening { recovery_point: Some(offset(50)), ..crashed() };
     let after = site.run(async move { look(&open(small_segments(), how).await).await });
-    before.assert_equals(&after, "the log itself says what is known of producers");
+    before.assert_equals(&after, "the producer state is rebuilt from the log");
 }
 
 #[test]
-fn a_rotten_offset_in_an_old_segment_does_not_end_the_replay_of_producers() {
+fn corrupt_base_offset_does_not_stop_producer_replay() {
     let site = Site::new(14);
     closed_log(&site);
     state_files(&site).iter().filter(|name| name.ends_with(".snapshot")).for_each(|name| site.remove_file(name));
     let first = "00000000000000000000.log";
     let bytes = site.content(first);
-    // The second batch of the producer begins where its first one did.
+    // Give the producer's second batch the base offset of its first.
     let before = headers(&bytes).take_while(|batch| batch.header.base_offset < offset(12));
     let position: usize = before.map(|batch| batch.header.len).sum();
     site.machine.disk().damage(Site::path(first), u64::try_from(position).unwrap(), &2_i64.to_be_bytes()).unwrap();
@@ -152,7 +152,7 @@ fn a_rotten_offset_in_an_old_segment_does_not_end_the_replay_of_producers() {
 }
 
 #[test]
-fn a_rotten_offset_in_an_index_does_not_stand_in_the_way_of_later_batches() {
+fn corrupt_index_entry_does_not_block_later_appends() {
     let site = Site::new(15);
     let before = closed_log(&site);
     let name = site.names().into_iter().filter(|name| name.ends_with(".index")).max().unwrap();
@@ -169,11 +169,11 @@ fn a_rotten_offset_in_an_index_does_not_stand_in_the_way_of_later_batches() {
         log.close().await.unwrap();
         after
     });
-    before.assert_equals(&after, "the index is made anew");
+    before.assert_equals(&after, "the index is rebuilt");
 }
 
 #[test]
-fn a_recovery_point_beyond_the_end_is_clamped() {
+fn recovery_point_beyond_log_end_is_clamped() {
     let site = Site::new(3);
     let before = closed_log(&site);
     let beyond = Offset::new(before.end.get() + 1000);
@@ -192,7 +192,7 @@ fn a_recovery_point_beyond_the_end_is_clamped() {
 }
 
 #[test]
-fn a_log_that_ends_below_its_start_begins_again_there_and_stays_there() {
+fn log_ending_below_log_start_offset_is_reset_durably() {
     let site = Site::new(4);
     let end = closed_log(&site).end;
     for name in site.names().iter().filter(|name| name.ends_with(".log")).skip(1) {
@@ -214,9 +214,10 @@ fn a_log_that_ends_below_its_start_begins_again_there_and_stays_there() {
     });
 }
 
-/// Opens the log after a run that lost nothing by its end, and says what is missing; then as a replica on which nobody counts.
+/// Opens the log as a replica that is assumed intact, and returns the reported data loss. After a loss, also checks
+/// that the log opens without that assumption.
 fn loss(site: &Site, how: Opening) -> Option<String> {
-    // Indexes of a segment that is gone are nobody's.
+    // Ignore index files, because recovery removes orphaned ones before it detects the loss.
     let files = || {
         let names = site.names().into_iter().filter(|name| !name.ends_with("index"));
         names.map(|name| (site.content(&name), name)).collect::<Vec<_>>()
@@ -231,18 +232,18 @@ fn loss(site: &Site, how: Opening) -> Option<String> {
                 None
             }
             Err(LogError::Lost { what, .. }) => Some(what),
-            Err(other) => panic!("no other error: {other}"),
+            Err(other) => panic!("unexpected error: {other}"),
         }
     });
     if what.is_some() {
-        assert!(before == files(), "nothing was changed");
+        assert!(before == files(), "files must be unchanged");
         site.run(async move { open(small_segments(), how).await.close().await.unwrap() });
     }
     what
 }
 
 #[test]
-fn what_stood_when_the_last_run_ended_must_stand_where_the_replica_is_counted_on() {
+fn data_loss_is_reported_if_replica_is_assumed_intact() {
     let killed = |point| Opening { last_run: LastRun::Killed, recovery_point: Some(point), ..Opening::default() };
     for (seed, name) in [(6, "00000000000000000000.log"), (7, "last")] {
         for last_run in [LastRun::Closed, LastRun::Killed] {
@@ -255,18 +256,18 @@ fn what_stood_when_the_last_run_ended_must_stand_where_the_replica_is_counted_on
             let mut bytes = site.content(name);
             bytes.truncate(bytes.len() - 1);
             site.write_file(name, bytes);
-            // After a clean stop only the end is read.
+            // After a clean shutdown, only the last segment is scanned.
             let expected = last_run == LastRun::Killed || name != "00000000000000000000.log";
             assert_eq!(loss(&site, how).is_some(), expected, "{name} {last_run:?}");
         }
     }
-    // Without a high watermark: a segment that follows, and bytes that no write in flight explains.
+    // Without a high watermark, loss is detected from a later segment or from data beyond any write in flight.
     let site = Site::new(8);
     closed_log(&site);
     let mut bytes = site.content("00000000000000000000.log");
     bytes[700] ^= 1;
     site.write_file("00000000000000000000.log", bytes);
-    assert!(loss(&site, killed(Offset::ZERO)).unwrap().contains("follows"));
+    assert!(loss(&site, killed(Offset::ZERO)).unwrap().contains("later segment"));
     for (len, is_loss) in [(900 * 1024, false), (1100 * 1024, true)] {
         let site = Site::new(9);
         closed_log(&site);
@@ -277,7 +278,7 @@ fn what_stood_when_the_last_run_ended_must_stand_where_the_replica_is_counted_on
         site.write_file(&last, bytes);
         assert_eq!(loss(&site, killed(Offset::ZERO)).is_some(), is_loss, "{len}");
     }
-    // All of it gone.
+    // All segments are missing.
     let site = Site::new(10);
     let end = closed_log(&site).end;
     site.names().iter().filter(|name| name.ends_with(".log")).for_each(|name| site.remove_file(name));
@@ -286,7 +287,7 @@ fn what_stood_when_the_last_run_ended_must_stand_where_the_replica_is_counted_on
 }
 
 #[test]
-fn a_start_behind_the_end_that_nothing_else_speaks_for_costs_no_records() {
+fn unconfirmed_log_start_offset_beyond_log_end_is_ignored() {
     for how in [closed(), crashed()] {
         let site = Site::new(4);
         let before = closed_log(&site);
@@ -304,14 +305,14 @@ fn a_start_behind_the_end_that_nothing_else_speaks_for_costs_no_records() {
     }
 }
 
-/// Offsets of a log that cannot be read, and what its reads say of damage.
+/// Returns the offsets at which a read reports corruption, and checks that all other reads are correct.
 async fn unreadable_offsets(log: &Log) -> Vec<i64> {
     let mut unreadable = Vec::new();
     for from in log.start().get()..log.stored().get() {
         match log.read(offset(from), log.stored(), 5000, AtLeastOne::Yes).await {
             Ok(read) => {
                 let first = outline(&read.bytes[0])[0];
-                assert!((first.0..first.1).contains(&from), "{from} is answered with {first:?}");
+                assert!((first.0..first.1).contains(&from), "read from {from} returned {first:?}");
             }
             Err(LogError::Damaged { .. }) => unreadable.push(from),
             Err(error) => panic!("{from}: {error}"),
@@ -322,7 +323,7 @@ async fn unreadable_offsets(log: &Log) -> Vec<i64> {
 
 const FIRST_SEGMENT: &str = "00000000000000000000.log";
 
-/// A log whose first segment holds batches of two records; its bytes, and where its batches lie in them.
+/// Writes a log of two-record batches. Returns the contents of its first segment and the size of one batch.
 fn segment_of_pairs(site: &Site) -> (Vec<u8>, usize) {
     site.run(async {
         let log = open(small_segments(), closed()).await;
@@ -337,8 +338,9 @@ fn segment_of_pairs(site: &Site) -> (Vec<u8>, usize) {
 }
 
 #[test]
-fn damage_in_a_rolled_segment_costs_no_offset_outside_the_interval_of_its_index() {
-    // Length, magic, codec, last offset delta, the number of records, the base offset: each is seen without a checksum.
+fn corruption_affects_only_its_index_interval() {
+    // Corrupt the length, magic, codec, last offset delta, record count and base offset. None needs a checksum to
+    // detect.
     for (field, value) in [(8, 0x7f), (11, 0x01), (16, 9), (22, 7), (23, 0x70), (57, 0x70), (0, 0x7f), (7, 0xff)] {
         let site = Site::new(4);
         let (mut bytes, len) = segment_of_pairs(&site);
@@ -353,12 +355,13 @@ fn damage_in_a_rolled_segment_costs_no_offset_outside_the_interval_of_its_index(
         });
         let first = i64::try_from(damaged_batch).unwrap() * 2;
         assert!(unreadable.iter().all(|at| (first..first + 10).contains(at)), "byte {field}: {unreadable:?}");
-        // A length that still leads to a batch's beginning would be found by the reader's checksum alone.
+        // A corrupt length may pass unnoticed for this batch, in which case reading the next one fails.
         assert!(unreadable.contains(&first) || unreadable.contains(&(first + 2)), "byte {field}: {unreadable:?}");
     }
 }
 
-/// First offsets of what is sound behind `from` in the first segment, and where the next one begins.
+/// Salvages the first segment from `from`. Returns the base offsets of the valid batches and the offset at which to
+/// resume.
 fn sound_from(site: &Site, from: i64) -> (Vec<i64>, i64) {
     site.run(async move {
         let log = open(small_segments(), closed()).await;
@@ -371,8 +374,8 @@ fn sound_from(site: &Site, from: i64) -> (Vec<i64>, i64) {
 }
 
 #[test]
-fn damage_costs_whoever_goes_on_without_it_one_batch() {
-    // Fields that a usual read sees to be damaged, and two bytes of records.
+fn salvage_loses_only_the_corrupt_batch() {
+    // Corrupt each header field that a normal read validates, and two bytes of record data.
     for field in [0, 7, 8, 11, 16, 22, 23, 57, 61, 900] {
         let site = Site::new(4);
         let (mut bytes, len) = segment_of_pairs(&site);
@@ -385,7 +388,7 @@ fn damage_costs_whoever_goes_on_without_it_one_batch() {
 }
 
 #[test]
-fn a_block_that_the_disk_cannot_read_costs_the_batches_in_it() {
+fn salvage_loses_only_batches_in_an_unreadable_block() {
     let site = Site::new(4);
     let (bytes, len) = segment_of_pairs(&site);
     site.machine.disk().lose_block(Site::path(FIRST_SEGMENT), 5000).unwrap();
@@ -397,7 +400,7 @@ fn a_block_that_the_disk_cannot_read_costs_the_batches_in_it() {
 }
 
 #[test]
-fn a_segment_that_was_cut_short_is_read_up_to_there() {
+fn truncated_segment_file_is_readable_up_to_its_end() {
     let site = Site::new(4);
     let before = closed_log(&site);
     let name = "00000000000000000000.log";
@@ -416,7 +419,7 @@ fn a_segment_that_was_cut_short_is_read_up_to_there() {
     });
 }
 
-/// One segment of three batches as bytes, and where the last one begins.
+/// Returns a segment of three batches and the position of the last one.
 fn three_batches() -> (Vec<u8>, usize) {
     let mut bytes = Vec::new();
     let mut last = 0;
@@ -428,7 +431,8 @@ fn three_batches() -> (Vec<u8>, usize) {
     (bytes, last)
 }
 
-/// Opens a folder that holds these bytes as its only segment, after a crash; appends, closes, and opens again.
+/// Recovers a log with this single segment after a crash and returns its batches. Also checks that it can be appended
+/// to and reopened.
 fn open_bytes(segment: Vec<u8>) -> Vec<(i64, i64, i32)> {
     let site = Site::new(5);
     site.run(async { sakia_io::fs::create_dir_all(super::harness::FOLDER.as_ref()).await.unwrap() });
@@ -451,14 +455,14 @@ fn open_bytes(segment: Vec<u8>) -> Vec<(i64, i64, i32)> {
 }
 
 #[test]
-fn a_tail_torn_at_any_byte_of_the_last_batch_is_dropped() {
+fn last_batch_torn_at_any_byte_is_dropped() {
     let (bytes, last) = three_batches();
     let two = vec![(0, 2, 0), (2, 4, 0)];
     for cut in last..bytes.len() {
-        assert_eq!(open_bytes(bytes[..cut].to_vec()), two, "cut at {cut}");
+        assert_eq!(open_bytes(bytes[..cut].to_vec()), two, "truncated at {cut}");
         let mut padded = bytes[..cut].to_vec();
         padded.resize(4096, 0);
-        // The last byte of a record without headers is a zero itself: then nothing is missing.
+        // A record without headers ends in a zero byte, so padding may complete the batch.
         if !padded.starts_with(&bytes) {
             assert_eq!(open_bytes(padded), two, "zeros from {cut} on");
         }
@@ -466,14 +470,14 @@ fn a_tail_torn_at_any_byte_of_the_last_batch_is_dropped() {
     let mut whole = bytes;
     for zeros in [0, 1, 60, 61, 4096, 10_000] {
         whole.resize(whole.len() + zeros, 0);
-        assert_eq!(open_bytes(whole.clone()), vec![(0, 2, 0), (2, 4, 0), (4, 6, 0)], "{zeros} zeros behind");
+        assert_eq!(open_bytes(whole.clone()), vec![(0, 2, 0), (2, 4, 0), (4, 6, 0)], "{zeros} bytes of padding");
     }
 }
 
 #[test]
-fn a_tail_with_any_changed_byte_under_the_checksum_is_dropped() {
+fn last_batch_with_any_corrupt_byte_is_dropped() {
     let (bytes, last) = three_batches();
-    // Base offset (8) and leader epoch (4) lie outside the checksum; length, magic and the sum itself do not go unnoticed.
+    // Skip the base offset (8 bytes) and leader epoch (4 bytes), which the checksum does not cover.
     for at in (last + 8..last + 12).chain(last + 16..bytes.len()) {
         let mut damaged = bytes.clone();
         damaged[at] ^= 0x10;
@@ -482,7 +486,7 @@ fn a_tail_with_any_changed_byte_under_the_checksum_is_dropped() {
 }
 
 #[test]
-fn batches_that_go_back_in_offset_or_epoch_end_the_log() {
+fn decreasing_offset_or_epoch_ends_the_log() {
     let placed = |base, leader_epoch| {
         batch(2, 30, 5).place(offset(base), epoch(leader_epoch), StampedTime::FromRecords).to_bytes().to_vec()
     };
@@ -499,7 +503,7 @@ fn batches_that_go_back_in_offset_or_epoch_end_the_log() {
 }
 
 #[test]
-fn a_damaged_segment_in_the_middle_ends_the_log_and_later_segments_go() {
+fn corrupt_middle_segment_ends_the_log_and_removes_later_segments() {
     let site = Site::new(7);
     let before = closed_log(&site);
     let logs: Vec<String> = site.names().into_iter().filter(|name| name.ends_with(".log")).collect();
@@ -517,7 +521,7 @@ fn a_damaged_segment_in_the_middle_ends_the_log_and_later_segments_go() {
 }
 
 #[test]
-fn a_read_of_damaged_bytes_is_an_error_and_other_offsets_can_still_be_read() {
+fn corrupt_read_fails_while_other_offsets_stay_readable() {
     let site = Site::new(8);
     closed_log(&site);
     let logs: Vec<String> = site.names().into_iter().filter(|name| name.ends_with(".log")).collect();
@@ -534,7 +538,7 @@ fn a_read_of_damaged_bytes_is_an_error_and_other_offsets_can_still_be_read() {
 }
 
 #[test]
-fn a_rotten_length_that_no_segment_has_is_damage_like_any_other() {
+fn length_beyond_maximum_segment_size_is_reported_as_corruption() {
     let site = Site::new(8);
     closed_log(&site);
     let first = Site::path("00000000000000000000.log");
@@ -547,7 +551,7 @@ fn a_rotten_length_that_no_segment_has_is_damage_like_any_other() {
 }
 
 #[test]
-fn a_folder_of_another_topic_is_not_opened() {
+fn dir_of_another_topic_is_not_opened() {
     let site = Site::new(9);
     closed_log(&site);
     site.write_file(

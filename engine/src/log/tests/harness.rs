@@ -1,4 +1,4 @@
-//! What the tests of the log share: batches, one machine in a world, a log with its writer task.
+//! Shared fixtures for log tests: batch builders, a simulated machine, and a log with its writer task.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -30,7 +30,8 @@ pub(super) fn key() -> PartitionKey {
     PartitionKey { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::new(0) }
 }
 
-/// A batch of `records` records of `value_len` bytes each, one millisecond apart from `timestamp_ms` on.
+/// Builds a batch of `records` records with `value_len`-byte values and timestamps one millisecond apart, starting at
+/// `timestamp_ms`.
 pub(super) fn batch(records: i64, value_len: usize, timestamp_ms: i64) -> CheckedBatch {
     build(BatchBuilder::new(Compression::None), records, value_len, timestamp_ms)
 }
@@ -53,12 +54,12 @@ fn build(mut builder: BatchBuilder, records: i64, value_len: usize, timestamp_ms
     builder.build()
 }
 
-/// The batch as a follower gets it.
+/// Encodes a batch with its offset and leader epoch assigned, as a follower receives it.
 pub(super) fn replicated(batch: &CheckedBatch, base: Offset, leader_epoch: LeaderEpoch) -> Bytes {
     batch.place(base, leader_epoch, StampedTime::FromRecords).to_bytes()
 }
 
-/// Segments of 16 KiB, kept for ever.
+/// Returns a config with 16 KiB segments and unlimited retention.
 pub(super) fn small_segments() -> LogSettings {
     let roll = RollSettings { bytes: 16 * 1024, age: Duration::from_hours(24 * 365) };
     LogSettings { roll, retention: crate::log::retention::RetentionSettings::default(), ..LogSettings::default() }
@@ -85,7 +86,7 @@ pub(super) async fn open_in(folder: &Path, settings: LogSettings, how: Opening) 
             match writer.write_next().await {
                 Ok(_) => {}
                 Err(LogError::Closed | LogError::Offline(_)) => break,
-                Err(error) => panic!("a writer ends only with the log: {error}"),
+                Err(error) => panic!("unexpected writer error: {error}"),
             }
         }
     })
@@ -93,34 +94,34 @@ pub(super) async fn open_in(folder: &Path, settings: LogSettings, how: Opening) 
     log
 }
 
-/// Waits until everything appended is stored.
+/// Waits until all appended records are written.
 pub(super) async fn store(log: &Log) {
     while log.stored() < log.appended() {
         sakia_io::sleep(Duration::from_micros(50)).await;
     }
 }
 
-/// Appends as the leader of epoch 0 and waits until it is stored.
+/// Appends as the leader of the latest epoch, waits for the write, and returns the base offset.
 pub(super) async fn append(log: &Log, batch: &CheckedBatch) -> Offset {
     let appended = log.append_as_leader(batch, log.latest_epoch().unwrap_or(LeaderEpoch::ZERO), 0).unwrap();
     store(log).await;
     appended.base
 }
 
-/// Everything from the start to the stored end.
+/// Reads all batches from the log start offset to the written offset.
 pub(super) async fn read_all(log: &Log) -> Vec<u8> {
     let mut all = Vec::new();
     let mut from = log.start();
     while from < log.stored() {
         let read = log.read(from, log.stored(), 5000, AtLeastOne::Yes).await.unwrap();
-        assert!(!read.is_empty(), "something is at {from} below {}", log.stored());
+        assert!(!read.is_empty(), "empty read at {from}, below the written offset {}", log.stored());
         read.bytes.iter().for_each(|piece| all.extend_from_slice(piece));
         from = read.next;
     }
     all
 }
 
-/// (base, next, epoch) of each batch.
+/// Returns `(base offset, next offset, leader epoch)` for each batch.
 pub(super) fn outline(bytes: &[u8]) -> Vec<(i64, i64, i32)> {
     let mut walk = headers(bytes);
     let outline = walk
@@ -130,11 +131,11 @@ pub(super) fn outline(bytes: &[u8]) -> Vec<(i64, i64, i32)> {
             (header.base_offset.get(), header.next_offset().get(), LeaderEpoch::to_wire(header.leader_epoch))
         })
         .collect();
-    assert_eq!(walk.position(), bytes.len(), "only whole batches");
+    assert_eq!(walk.position(), bytes.len(), "input must contain only whole batches");
     outline
 }
 
-/// One machine in a world.
+/// A simulation with a single machine.
 pub(super) struct Site {
     pub(super) world: World,
     pub(super) machine: Machine,
@@ -152,7 +153,7 @@ impl Site {
         site
     }
 
-    /// Runs a future on the machine to its end.
+    /// Runs a future to completion on the machine.
     pub(super) fn run<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> T {
         self.world.block_on(&self.machine, LIMIT, future).unwrap()
     }
@@ -161,7 +162,7 @@ impl Site {
         Path::new(FOLDER).join(name)
     }
 
-    /// Writes a file whole, from outside.
+    /// Replaces a file in the partition directory, bypassing the log.
     pub(super) fn write_file(&self, name: &str, content: Vec<u8>) {
         let path = Self::path(name);
         self.run(async move { sakia_io::fs::replace_file(&path, content).await.unwrap() });
@@ -181,7 +182,7 @@ impl Site {
     }
 }
 
-/// Shared between a future in the world and the test outside.
+/// State shared between a simulated task and the test body.
 pub(super) type Shared<T> = Rc<RefCell<T>>;
 
 pub(super) fn shared<T>(value: T) -> Shared<T> {

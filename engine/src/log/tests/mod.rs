@@ -1,7 +1,7 @@
-//! Claims about whole logs, in the simulator and on io_uring.
+//! Tests of complete logs, in the simulator and on io_uring.
 //!
-//! `harness` has batches and worlds; `model` compares with a vector; `crash` stops the machine at every step; `damage` spoils
-//! files; `claims` are single rules; `uring` runs on a real folder.
+//! `behavior` tests individual rules, `model` compares the log with a reference model, `crash` stops the machine at
+//! every step, `corruption` corrupts files, and `uring` uses a real file system. `harness` has the shared fixtures.
 
 mod claims;
 mod crash;

@@ -1,4 +1,5 @@
-//! A log is one vector of batches: random steps, compared after each.
+//! A model-based test that applies random operations to a log and to a vector of batches, and compares them after each
+//! step.
 
 use bytes::Bytes;
 use sakia_io::sim::Random;
@@ -11,13 +12,13 @@ use crate::log::{AtLeastOne, Continuation, Log, LogError, LogSettings, Opening};
 
 #[derive(Default)]
 struct Model {
-    /// (base, next, epoch, bytes), without those below the first segment.
+    /// The base offset, next offset, leader epoch and bytes of each batch that has not been truncated.
     batches: Vec<(Offset, Offset, LeaderEpoch, Bytes)>,
     start: Start,
     lent: Vec<(Bytes, u32)>,
 }
 
-/// The log start; 0 at first.
+/// The log start offset, which defaults to 0.
 #[derive(Clone, Copy)]
 struct Start(Offset);
 
@@ -125,9 +126,9 @@ async fn truncate(log: &Log, model: &mut Model, random: &mut Random) {
     model.batches.retain(|(_, next, ..)| *next <= to);
     assert!(
         log.appended() <= to && (to == before || log.stored() == log.appended()),
-        "the log ends at or below the cut"
+        "the log must end at or below the truncation offset"
     );
-    // A cut inside the batch that holds the start takes the start along.
+    // Removing the batch that contains the log start offset also lowers that offset.
     model.start.0 = model.start.0.min(log.appended());
     assert_eq!(log.start(), model.start.0);
 }
@@ -178,7 +179,7 @@ async fn compare(log: &Log, model: &Model) {
     assert_eq!(log.appended(), model.end());
     assert_eq!(log.start(), model.start.0);
     for (bytes, crc) in &model.lent {
-        assert_eq!(crc32c(bytes), *crc, "lent bytes never change (R5)");
+        assert_eq!(crc32c(bytes), *crc, "leased bytes must not change (R5)");
     }
     let above = log.appended().next();
     let refused = log.read(above, above, 1, AtLeastOne::Yes).await;
@@ -191,7 +192,7 @@ async fn compare(log: &Log, model: &Model) {
 }
 
 #[test]
-fn a_log_behaves_like_one_vector_of_batches() {
+fn log_matches_reference_model() {
     for seed in 0..60 {
         let site = Site::new(seed);
         let mut random = site.world.random();
@@ -207,7 +208,7 @@ fn a_log_behaves_like_one_vector_of_batches() {
             let first = model.epoch_at(log.start()).unwrap_or(LeaderEpoch::ZERO);
             for asked in first.get()..model.epoch().get() + 2 {
                 let asked = LeaderEpoch::new(asked);
-                // An empty log still knows the epoch it was in.
+                // Skip an empty log, which retains its last epoch while the model does not.
                 if model.start.0 < model.end() {
                     assert_eq!(log.end_of_epoch(asked), model.end_of_epoch(asked), "epoch {asked}");
                 }

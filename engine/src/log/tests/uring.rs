@@ -1,4 +1,4 @@
-//! The same log on io_uring and a real folder.
+//! Tests the log on io_uring and a real file system.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +7,7 @@ use sakia_io::{PreflightError, ShardSpec, Spawner, Threads, preflight};
 use super::harness::{append, batch, closed, crashed, open_in, outline, produced, read_all, small_segments, store};
 use crate::log::Opening;
 
-/// A folder that is removed at the end.
+/// A temporary partition directory that is removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -19,14 +19,14 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(self.0.parent().expect("it was joined"));
+        let _ = std::fs::remove_dir_all(self.0.parent().expect("path has a parent"));
     }
 }
 
 async fn exercise(folder: PathBuf) {
     let settings = small_segments();
     let log = open_in(&folder, settings, closed()).await;
-    // Lengths around sectors and blocks: no padding counts as data.
+    // Use lengths around the sector and block sizes to check that padding is never read as data.
     for len in [1, 511, 512, 513, 4095, 4096, 4097, 1, 9000] {
         append(&log, &batch(1, len, 5)).await;
     }
@@ -36,9 +36,9 @@ async fn exercise(folder: PathBuf) {
     let all = read_all(&log).await;
     let end = log.stored();
     log.release_if_idle(std::time::Duration::ZERO);
-    assert!(read_all(&log).await == all, "from disk as from memory");
-    // As after a kill: nothing is closed, the log is opened again from the files. Only its background work must have ended, for a
-    // killed process would not go on.
+    assert!(read_all(&log).await == all, "disk reads must match tail reads");
+    // Simulate a kill by reopening the files without closing the log. Flush first, because a killed process would have
+    // no background work running.
     log.flush().await.unwrap();
     let again = open_in(&folder, settings, crashed()).await;
     assert!(read_all(&again).await == all && again.stored() == end);
@@ -54,7 +54,7 @@ async fn exercise(folder: PathBuf) {
     last.close().await.unwrap();
 }
 
-/// Whether a broker would take this file system; in CI it must, for else nobody looks at direct I/O.
+/// Returns whether the file system supports direct I/O. In CI it must, or direct I/O would go untested.
 fn takes_direct_io(folder: &Path) -> bool {
     std::fs::create_dir_all(folder).unwrap();
     match preflight(&[folder.to_owned()]) {
@@ -69,9 +69,9 @@ fn takes_direct_io(folder: &Path) -> bool {
 }
 
 #[test]
-fn a_log_on_io_uring_keeps_every_byte() {
+fn log_on_io_uring_preserves_every_byte() {
     let folder = Folder::new();
-    if !takes_direct_io(folder.0.parent().expect("it was joined")) {
+    if !takes_direct_io(folder.0.parent().expect("path has a parent")) {
         return;
     }
     let path = folder.0.clone();

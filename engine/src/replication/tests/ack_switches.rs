@@ -1,4 +1,4 @@
-//! R19: when the bucket is waited for beside replicas, and when it may be left out again.
+//! Tests when acks=all starts and stops waiting for the bucket during an ack mode switch (R19).
 
 use sakia_controller::image::WalAck;
 
@@ -7,7 +7,7 @@ use super::super::leader::PartitionChange;
 use super::*;
 
 #[test]
-fn a_run_is_level_once_it_reaches_its_goal_in_time_or_lacks_nothing() {
+fn upload_target_is_met_on_time_or_when_nothing_is_missing() {
     let goal = Goal { end: at(50), until: ms(1000) };
     let look = |lacks: (i64, i64), now| goal.look(&(at(lacks.0)..at(lacks.1)), ms(now));
     assert_eq!(look((40, 80), 900), Progressed::NotYet);
@@ -17,20 +17,23 @@ fn a_run_is_level_once_it_reaches_its_goal_in_time_or_lacks_nothing() {
 }
 
 #[test]
-fn a_late_bucket_is_left_out_unless_a_switch_may_have_been_taken() {
+fn slow_bucket_is_bypassed_unless_a_switch_is_pending() {
     let mut leader = LeaderState::new(leadership(&[], 100), ms(0));
     leader.set_ack_rule(AckRule::Both { in_bucket: at(90) }, ms(1));
     let switch = AckSwitch { to: WalAck::Object, log_start: at(0) };
     assert_eq!(leader.switch_ack(switch, at(0), ms(2)), None, "100 records are committed, 90 are in the bucket");
     assert!(leader.may_ask_replicas_alone(WalAck::Replica));
-    assert!(!leader.may_ask_replicas_alone(WalAck::Object), "the bucket alone has everything");
+    assert!(!leader.may_ask_replicas_alone(WalAck::Object), "object mode always needs the bucket");
     leader.on_in_bucket(at(100), ms(3));
-    let proposal = leader.switch_ack(switch, at(0), ms(4)).expect("the bucket has everything");
-    assert!(!leader.may_ask_replicas_alone(WalAck::Replica), "it may be taken at any moment");
+    let proposal = leader.switch_ack(switch, at(0), ms(4)).expect("all committed records are uploaded");
+    assert!(!leader.may_ask_replicas_alone(WalAck::Replica), "the switch may be committed at any time");
     leader.on_refused(&proposal, ms(5));
     assert!(leader.may_ask_replicas_alone(WalAck::Replica));
-    let proposal = leader.switch_ack(switch, at(0), ms(6)).expect("once more");
+    let proposal = leader.switch_ack(switch, at(0), ms(6)).expect("the switch can be proposed again");
     let partition_epoch = proposal.partition_epoch.next();
     leader.on_partition_change(PartitionChange { partition_epoch, isr: vec![ME], replicas: vec![ME] }, ms(7));
-    assert!(leader.may_ask_replicas_alone(WalAck::Replica), "another change came first, so it is refused");
+    assert!(
+        leader.may_ask_replicas_alone(WalAck::Replica),
+        "another change was committed first, so the switch will be rejected"
+    );
 }

@@ -1,16 +1,17 @@
-//! R10: who counts as caught up.
+//! Tests when a follower counts as caught up (R10).
 
 use std::time::Duration;
 
 use super::*;
 
-/// Steady load of one record per millisecond; objects are frozen every 10 ms, take 5 ms to be put, 4 ms to be read, 1 ms to
-/// be stored. The follower fetches when an answer came and when something was stored.
+/// Simulates a steady load of one record per millisecond. An object is frozen every 10 ms and takes 5 ms to upload, 4
+/// ms to download and 1 ms to write. The follower fetches after each response and each write.
 struct Steady {
     leader: LeaderState,
     follower_end: i64,
     fetches: u64,
-    /// Kafka's rule beside ours: end ≥ the leader's end at the previous fetch → caught up at the time of that fetch.
+    /// State for Kafka's rule, for comparison: a follower that reaches the leader's end offset of the previous fetch
+    /// was caught up at that fetch.
     kafka_previous: (i64, Duration),
     kafka_caught_up: Duration,
     longest_lag: Duration,
@@ -35,7 +36,7 @@ impl Steady {
 }
 
 #[test]
-fn steady_load_keeps_a_reference_follower_in_the_isr_where_kafkas_own_rule_would_drop_it() {
+fn steady_load_keeps_remote_wal_follower_in_isr_unlike_kafka_rule() {
     let mut run = Steady {
         leader: LeaderState::new(leadership(&[OTHER], 0), ms(0)),
         follower_end: 0,
@@ -48,24 +49,24 @@ fn steady_load_keeps_a_reference_follower_in_the_isr_where_kafkas_own_rule_would
         let stored = i64::try_from(now).expect("small");
         run.leader.on_stored(at(stored), ms(now));
         match now % 10 {
-            // An object frozen 10 ms ago is stored by the follower.
+            // The follower finishes writing the object that was frozen 10 ms ago.
             0 if now >= 20 => {
                 run.follower_end = stored - 10;
                 run.fetch(now);
             }
-            // The next one is published: the parked fetch is answered, another is sent.
+            // The next object is published, so the delayed fetch completes and the follower fetches again.
             5 if now >= 20 => run.fetch(now),
             _ => {}
         }
         assert_eq!(run.leader.isr_shrink(ms(now)), None, "dropped after {now} ms");
     }
     assert!(run.longest_lag <= ms(40), "{:?}", run.longest_lag);
-    assert!(ms(180_000) - run.kafka_caught_up > LAG_MAX, "Kafka's rule would have kept it");
+    assert!(ms(180_000) - run.kafka_caught_up > LAG_MAX, "Kafka's rule should have removed the follower");
     assert!(run.leader.high_watermark().get() >= 180_000 - 20);
 }
 
 #[test]
-fn a_follower_that_stands_still_leaves_after_the_lag_time() {
+fn stalled_follower_leaves_isr_after_lag_time() {
     let mut leader = LeaderState::new(leadership(&[OTHER], 100), ms(0));
     let taken = checked(fetch(OTHER, (1, 1), 40), &leader, 100);
     leader.on_follower_fetch(&taken, ms(10));
@@ -74,14 +75,14 @@ fn a_follower_that_stands_still_leaves_after_the_lag_time() {
         leader.on_follower_fetch(&again, ms(now));
         assert_eq!(leader.isr_shrink(ms(now)), None);
     }
-    let proposal = leader.isr_shrink(ms(30_001)).expect("it is behind for too long");
+    let proposal = leader.isr_shrink(ms(30_001)).expect("the follower exceeded the lag time");
     assert_eq!(proposal.isr, [(ME, registration(ME))]);
     assert_eq!(leader.high_watermark(), at(40));
     assert_eq!(leader.isr_shrink(ms(30_002)), None, "one proposal at a time");
 }
 
 #[test]
-fn a_follower_that_holds_everything_stays_however_long_nothing_happens() {
+fn caught_up_follower_stays_in_isr_while_idle() {
     let mut leader = LeaderState::new(leadership(&[OTHER], 100), ms(0));
     let taken = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
     leader.on_follower_fetch(&taken, ms(10));
@@ -89,8 +90,8 @@ fn a_follower_that_holds_everything_stays_however_long_nothing_happens() {
 }
 
 #[test]
-fn a_slow_follower_is_not_caught_up_by_a_mark_that_keeps_moving() {
-    // It stores half of what is produced: at each fetch it passes the mark of an ever older time.
+fn slow_follower_eventually_leaves_isr() {
+    // The follower replicates at half the produce rate, so each mark that it reaches is older than the last.
     let mut leader = LeaderState::new(leadership(&[OTHER], 0), ms(0));
     let mut dropped = None;
     for second in 1..=200_u64 {

@@ -1,4 +1,4 @@
-//! Copies as their leader sees them: followers in all but what counts.
+//! Tests the leader's tracking of read replicas.
 
 use super::super::copies::Copies;
 use super::super::progress::HandedBy;
@@ -7,7 +7,7 @@ use super::*;
 const READER: BrokerId = BrokerId::new(9);
 
 #[test]
-fn consumers_go_to_a_copy_near_them_that_holds_the_offset_and_keeps_up() {
+fn consumer_is_redirected_to_nearby_caught_up_read_replica() {
     let leader = LeaderState::new(leadership(&[OTHER], 100), ms(0));
     let mut copies = Copies::default();
     for (broker, end, start) in [(THIRD, 80, 0), (READER, 100, 40)] {
@@ -15,17 +15,21 @@ fn consumers_go_to_a_copy_near_them_that_holds_the_offset_and_keeps_up() {
         copies.take(&checked(asked, &leader, 100), at(100), ms(1));
     }
     let anywhere = |_| true;
-    assert_eq!(copies.nearest(at(80), at(100), ms(2), anywhere), Some(READER), "the one that holds most");
-    assert_eq!(copies.nearest(at(30), at(100), ms(2), anywhere), None, "one lacks it, one never held everything");
+    assert_eq!(copies.nearest(at(80), at(100), ms(2), anywhere), Some(READER), "the highest end offset wins");
+    assert_eq!(
+        copies.nearest(at(30), at(100), ms(2), anywhere),
+        None,
+        "one replica lacks the offset and the other was never caught up"
+    );
     assert_eq!(copies.nearest(at(100), at(100), ms(2), |broker| broker == THIRD), None);
-    assert_eq!(copies.nearest(at(90), at(200), ms(3000), anywhere), Some(READER), "it held everything a moment ago");
+    assert_eq!(copies.nearest(at(90), at(200), ms(3000), anywhere), Some(READER), "the replica was caught up recently");
     assert_eq!(copies.nearest(at(90), at(200), ms(3002), anywhere), None);
     copies.retain(|broker| broker != READER);
     assert_eq!(copies.nearest(at(80), at(100), ms(2), anywhere), None);
 }
 
 #[test]
-fn what_a_copy_was_given_is_remembered_for_its_session_alone() {
+fn in_flight_records_are_tracked_per_fetch_session() {
     let leader = LeaderState::new(leadership(&[OTHER], 100), ms(0));
     let mut copies = Copies::default();
     let asked = fetch(READER, (1, 1), 0);
@@ -35,5 +39,5 @@ fn what_a_copy_was_given_is_remembered_for_its_session_alone() {
     copies.take(&checked(fetch(READER, (2, 1), 0), &leader, 100), at(100), ms(2));
     assert_eq!(copies.of(READER).and_then(Progress::handed), None);
     copies.on_handed(READER, asked.place, (at(60), HandedBy::Reference), ms(2));
-    assert_eq!(copies.of(READER).and_then(Progress::handed), None, "that answer went to the old session");
+    assert_eq!(copies.of(READER).and_then(Progress::handed), None, "the response belonged to the old session");
 }

@@ -1,4 +1,4 @@
-//! A follower's side: order, bounds, high watermark; and consumers at followers.
+//! Tests the follower state (ordering, buffer limits and high watermark) and follower fetching.
 
 use bytes::Bytes;
 
@@ -29,7 +29,7 @@ fn part(base: i64, next: i64) -> FetchedSlice {
 }
 
 #[test]
-fn slices_that_come_early_wait_for_their_predecessor() {
+fn out_of_order_slices_are_buffered() {
     let mut follower = following(10);
     assert_eq!(follower.offer(part(30, 40)), Offer::Waits);
     assert_eq!(follower.offer(part(20, 30)), Offer::Waits);
@@ -46,7 +46,7 @@ fn slices_that_come_early_wait_for_their_predecessor() {
 }
 
 #[test]
-fn any_order_of_slices_with_repeats_gives_the_log_once() {
+fn reordered_and_duplicated_slices_are_appended_once() {
     for seed in 0..300 {
         let mut dice = Dice::new(seed);
         let mut follower = following(0);
@@ -73,7 +73,7 @@ fn any_order_of_slices_with_repeats_gives_the_log_once() {
 }
 
 #[test]
-fn what_was_asked_for_in_another_generation_or_belongs_to_another_epoch_is_dropped() {
+fn slices_of_other_generation_or_epoch_are_dropped() {
     let mut follower = following(10);
     let mut stale = part(10, 20);
     stale.generation = 4;
@@ -89,7 +89,7 @@ fn what_was_asked_for_in_another_generation_or_belongs_to_another_epoch_is_dropp
 }
 
 #[test]
-fn waiting_slices_are_bounded_in_number_and_bytes() {
+fn reorder_buffer_is_bounded_in_count_and_bytes() {
     let mut follower = following(0);
     let mut number = 0;
     let mut base = 10;
@@ -105,27 +105,27 @@ fn waiting_slices_are_bounded_in_number_and_bytes() {
 }
 
 #[test]
-fn the_watermark_is_what_the_leader_says_and_what_is_stored() {
+fn high_watermark_is_minimum_of_leader_value_and_written_offset() {
     let mut follower = following(10);
     assert_eq!(follower.on_leader(at(30), at(2)), None);
     follower.on_appended(at(40));
     assert_eq!(follower.on_stored(at(25)), Some(at(25)));
     assert_eq!(follower.on_stored(at(40)), Some(at(30)));
-    assert_eq!(follower.on_leader(at(20), at(1)), None, "a reply that was overtaken");
+    assert_eq!(follower.on_leader(at(20), at(1)), None, "a stale response is ignored");
     assert_eq!(follower.leader_log_start(), Some(at(2)));
 }
 
 #[test]
-fn what_comes_in_the_place_of_committed_records_that_were_cut_off_is_not_committed() {
+fn records_replacing_truncated_ones_are_not_committed() {
     let mut follower = following(10);
     follower.on_truncated(at(5), 6);
     follower.on_appended(at(12));
-    assert_eq!(follower.on_stored(at(12)), None, "its leader was elected uncleanly, and has told nothing yet");
+    assert_eq!(follower.on_stored(at(12)), None, "the uncleanly elected leader has not reported a high watermark");
     assert_eq!(follower.on_leader(at(7), at(0)), Some(at(7)));
 }
 
 #[test]
-fn bytes_are_asked_for_until_what_follows_the_last_failure_is_stored() {
+fn fallback_lasts_until_batch_after_last_failure_is_written() {
     let mut follower = following(10);
     follower.ask_bytes();
     assert_eq!(follower.bytes_until(), Some(at(11)));
@@ -140,7 +140,7 @@ fn bytes_are_asked_for_until_what_follows_the_last_failure_is_stored() {
 }
 
 #[test]
-fn batches_that_are_held_are_skipped_and_the_rest_continues_exactly() {
+fn existing_batches_are_skipped_and_the_rest_must_be_contiguous() {
     let span = |base, next| BatchSpan { base: at(base), next: at(next), leader_epoch: EPOCH };
     let batches = [span(0, 5), span(5, 8), span(8, 12)];
     assert_eq!(first_needed(batches, at(0), Some(EPOCH)), Ok(0));
@@ -155,7 +155,7 @@ fn batches_that_are_held_are_skipped_and_the_rest_continues_exactly() {
 }
 
 #[test]
-fn consumers_go_to_a_replica_in_their_rack_that_is_in_sync_and_holds_the_offset() {
+fn preferred_replica_is_in_rack_in_sync_and_has_the_offset() {
     let mut leader = LeaderState::new(leadership(&[OTHER, THIRD], 100), ms(0));
     for (broker, end) in [(OTHER, 80), (THIRD, 90)] {
         let taken = checked(fetch(broker, (1, 1), end), &leader, 100);
@@ -165,8 +165,8 @@ fn consumers_go_to_a_replica_in_their_rack_that_is_in_sync_and_holds_the_offset(
     let to = |leader: &LeaderState, consumer: &str, asked: i64| {
         preferred_replica(leader, consumer, Some("a"), at(asked), rack)
     };
-    assert_eq!(to(&leader, "b", 80), Some(THIRD), "the one that holds most");
-    assert_eq!(to(&leader, "b", 95), None, "nobody there holds it");
+    assert_eq!(to(&leader, "b", 80), Some(THIRD), "the highest end offset wins");
+    assert_eq!(to(&leader, "b", 95), None, "no replica in the rack has the offset");
     assert_eq!(to(&leader, "a", 50), None);
     assert_eq!(to(&leader, "c", 50), None);
     leader.on_broker_change(THIRD, None);
@@ -174,7 +174,7 @@ fn consumers_go_to_a_replica_in_their_rack_that_is_in_sync_and_holds_the_offset(
 }
 
 #[test]
-fn a_trailing_follower_never_says_out_of_range_above_its_end() {
+fn lagging_follower_does_not_return_out_of_range() {
     assert_eq!(follower_read(at(4), at(5), at(9)), FollowerRead::OutOfRange);
     assert_eq!(follower_read(at(5), at(5), at(9)), FollowerRead::Serve);
     assert_eq!(follower_read(at(9), at(5), at(9)), FollowerRead::Serve);
@@ -182,7 +182,7 @@ fn a_trailing_follower_never_says_out_of_range_above_its_end() {
 }
 
 #[test]
-fn a_leader_is_asked_only_when_the_tail_of_earlier_leaders_is_stored() {
+fn follower_fetches_only_after_earlier_records_are_written() {
     let mut follower = FollowerState::new(Following {
         leader: ME,
         leader_epoch: EPOCH,
@@ -193,23 +193,23 @@ fn a_leader_is_asked_only_when_the_tail_of_earlier_leaders_is_stored() {
     });
     assert!(!follower.may_ask());
     follower.on_stored(at(15));
-    assert!(!follower.may_ask(), "its epochs below 15 say nothing of 15..20");
+    assert!(!follower.may_ask(), "a fetch at 15 would not check 15..20 for divergence");
     follower.on_stored(at(20));
     assert!(follower.may_ask());
     follower.on_truncated(at(12), 6);
     follower.on_appended(at(30));
-    assert!(follower.may_ask(), "what this leader gave needs no second look");
+    assert!(follower.may_ask(), "records from the current leader need no divergence check");
 }
 
 #[test]
-fn a_follower_serves_nothing_before_the_leader_of_this_epoch_has_told_its_watermark() {
+fn follower_serves_nothing_until_current_leader_reports_high_watermark() {
     let mut follower = following(10);
     assert_eq!(follower.high_watermark(), at(10));
     assert_eq!(follower.served_below(), None);
     assert_eq!(follower.on_leader(at(4), at(0)), None);
-    assert_eq!(follower.served_below(), Some(at(4)), "an unclean election may have taken the rest");
+    assert_eq!(follower.served_below(), Some(at(4)), "an unclean election may have discarded the rest");
     assert_eq!(follower.on_leader(at(20), at(0)), None);
-    assert_eq!(follower.served_below(), Some(at(10)), "no more than is stored");
+    assert_eq!(follower.served_below(), Some(at(10)), "reads are capped at the written offset");
     follower.on_truncated(at(8), 6);
     assert_eq!(follower.served_below(), None);
 }

@@ -1,4 +1,4 @@
-//! A leader and a follower together: references and record bytes join at any offset, whatever the bucket holds.
+//! Tests a leader and a follower together: replication can switch between references and direct fetches at any offset.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use super::*;
 
 const END: i64 = 300;
 
-/// A log that is uploaded in slices of any length; some of them never stood in the bucket.
+/// Creates a leader whose log is uploaded in slices of random length, some of which are missing from the index.
 fn leader(dice: &mut Dice) -> Case {
     let mut case = Case::new(END);
     case.upload().lend(at(END), ms(0));
@@ -27,7 +27,7 @@ fn leader(dice: &mut Dice) -> Case {
     case
 }
 
-/// What was given and has not arrived.
+/// Records that were sent to the follower and have not arrived yet.
 struct Given {
     base: i64,
     next: i64,
@@ -76,7 +76,7 @@ impl Rig {
                 self.under_way.extend(given);
             }
             Plan::Bytes { from, below, .. } => {
-                assert!(from <= end, "bytes begin at {from}, the log ends at {end}");
+                assert!(from <= end, "direct response starts at {from}, but the log ends at {end}");
                 let next = from.get() + 1 + i64::try_from(dice.roll(40)).expect("few");
                 let next = next.min(below.get());
                 self.case.leader.on_handed(OTHER, asked.place, (at(next), HandedBy::Bytes), ms(self.now));
@@ -100,7 +100,7 @@ impl Rig {
         let mut next = match self.follower.offer(slice) {
             Offer::Append(slice) => Some(slice),
             Offer::Waits | Offer::Dropped(_) => None,
-            Offer::NoRoom => panic!("a follower is given no more than it can keep"),
+            Offer::NoRoom => panic!("the leader must not overflow the follower's buffer"),
         };
         while let Some(slice) = next {
             assert!(slice.base <= self.follower.appended(), "a gap before {}", slice.base);
@@ -112,19 +112,19 @@ impl Rig {
 }
 
 #[test]
-fn references_and_bytes_join_at_any_offset() {
+fn references_and_direct_fetches_interleave_at_any_offset() {
     for seed in 0..500 {
         let mut dice = Dice::new(seed);
         let mut rig = Rig::new(&mut dice);
         let mut steps = 0;
         while rig.follower.stored() < at(END) {
             steps += 1;
-            assert!(steps < 3000, "seed {seed}: the follower stays at {}", rig.follower.stored());
+            assert!(steps < 3000, "seed {seed}: the follower is stuck at {}", rig.follower.stored());
             rig.now += u64::try_from(dice.roll(5)).expect("few");
             match dice.roll(12) {
                 0 => rig.session = (rig.session.0 + 1, 0),
                 1 if !rig.under_way.is_empty() => {
-                    // The object cannot be read.
+                    // Simulate a failed GET.
                     rig.under_way.swap_remove(dice.roll(rig.under_way.len()));
                     rig.follower.ask_bytes();
                 }

@@ -1,4 +1,4 @@
-//! R8: what the WAL index hands out.
+//! Tests insertion, lookup and eviction in the WAL index (R8).
 
 use super::super::wal_index::{HeldLog, Indexed, WalIndex};
 use super::*;
@@ -22,19 +22,19 @@ fn found(index: &WalIndex, from: i64) -> Vec<(i64, i64)> {
 }
 
 #[test]
-fn slices_published_out_of_order_are_handed_out_in_order() {
+fn slices_published_out_of_order_are_returned_in_order() {
     let mut index = opened();
     assert_eq!(insert(&mut index, slice(2, 10, 20), 30), Indexed::Taken);
     assert_eq!(found(&index, 0), []);
     assert_eq!(insert(&mut index, slice(1, 0, 10), 30), Indexed::Taken);
     assert_eq!(insert(&mut index, slice(3, 20, 30), 30), Indexed::Taken);
     assert_eq!(found(&index, 0), [(0, 10), (10, 20), (20, 30)]);
-    assert_eq!(found(&index, 15), [(10, 20), (20, 30)], "base ≤ asked < next");
+    assert_eq!(found(&index, 15), [(10, 20), (20, 30)], "the first slice contains the fetch offset");
     assert_eq!(found(&index, 30), []);
 }
 
 #[test]
-fn a_hole_ends_what_is_handed_out_and_is_followed_by_the_next_slice() {
+fn lookup_stops_at_a_gap() {
     let mut index = opened();
     insert(&mut index, slice(1, 0, 10), 40);
     insert(&mut index, slice(3, 20, 30), 40);
@@ -45,7 +45,7 @@ fn a_hole_ends_what_is_handed_out_and_is_followed_by_the_next_slice() {
 }
 
 #[test]
-fn only_what_the_own_log_holds_at_that_epoch_is_taken() {
+fn slice_is_indexed_only_if_local_log_has_it_in_that_epoch() {
     let mut index = opened();
     assert_eq!(insert(&mut index, slice(1, 0, 10), 9), Indexed::NotHeld);
     let mut old = slice(1, 0, 10);
@@ -63,7 +63,7 @@ fn only_what_the_own_log_holds_at_that_epoch_is_taken() {
 }
 
 #[test]
-fn other_generations_are_dropped_and_truncation_cuts() {
+fn truncation_removes_slices_and_stale_generations_are_rejected() {
     let mut index = opened();
     insert(&mut index, slice(1, 0, 10), 30);
     insert(&mut index, slice(2, 10, 20), 30);
@@ -74,7 +74,7 @@ fn other_generations_are_dropped_and_truncation_cuts() {
 }
 
 #[test]
-fn the_oldest_slice_of_the_shard_leaves_at_the_bound_whatever_was_cut_before() {
+fn oldest_slices_are_evicted_at_budget_despite_truncation() {
     let mut index = WalIndex::new(ME, 4096);
     index.open(key(), 1);
     for number in 0..1000 {
@@ -92,7 +92,7 @@ fn the_oldest_slice_of_the_shard_leaves_at_the_bound_whatever_was_cut_before() {
 }
 
 #[test]
-fn objects_that_may_be_deleted_are_forgotten_in_time() {
+fn slices_expire_before_their_objects_are_deleted() {
     let mut index = opened();
     let epochs = one_epoch();
     let held = HeldLog { local_start: Offset::ZERO, appended: at(100), epochs: &epochs };

@@ -1,11 +1,11 @@
-//! Truncation by leader epochs: whatever the series of leaders, logs that talk to one leader become equal, and nothing that
-//! both sides hold is cut.
+//! Tests truncation by leader epoch: after any sequence of leaders, the logs converge and no common record is
+//! truncated.
 
 use super::super::fetch_plan::FetchRefusal;
 use super::super::truncation::truncate_to;
 use super::*;
 
-/// A log is the list of its records' epochs; a record is its offset and its epoch.
+/// A model log that stores the leader epoch of each record. A record is identified by its offset and epoch.
 #[derive(Clone, PartialEq, Debug, Default)]
 struct Log(Vec<i32>);
 
@@ -23,7 +23,7 @@ impl Log {
     }
 }
 
-/// What one fetch of `follower` from `leader` does; `false` when there is nothing left to do.
+/// Simulates one fetch by `follower` from `leader`. Returns `false` if the follower is already caught up.
 fn fetch_once(leader: &Log, follower: &mut Log, epoch: i32, epoch_start: i64, records_max: usize) -> bool {
     let mut start = leadership(&[OTHER], leader.end());
     start.leader_epoch = LeaderEpoch::new(epoch);
@@ -37,25 +37,26 @@ fn fetch_once(leader: &Log, follower: &mut Log, epoch: i32, epoch_start: i64, re
     match check_fetch(asked, &state, log) {
         Ok(_) => {
             let from = follower.0.len();
-            assert_eq!(follower.common(leader), from, "a fetch that passes continues the leader's log");
+            assert_eq!(follower.common(leader), from, "a valid fetch implies a prefix of the leader's log");
             let new: Vec<i32> = leader.0[from..].iter().take(records_max).copied().collect();
             follower.0.extend(&new);
             !new.is_empty()
         }
         Err(FetchRefusal::Diverging(parting)) => {
             let common = follower.common(leader);
-            let cut = truncate_to(&follower.epochs(), at(follower.end()), parting).expect("each answer cuts something");
+            let cut = truncate_to(&follower.epochs(), at(follower.end()), parting)
+                .expect("a diverging epoch always truncates");
             let cut = usize::try_from(cut.get()).expect("short");
-            assert!(cut >= common, "cut to {cut}, but {common} records are common");
+            assert!(cut >= common, "truncated to {cut}, but {common} records are common");
             follower.0.truncate(cut);
             true
         }
-        Err(refusal) => panic!("{refusal:?} is no answer here"),
+        Err(refusal) => panic!("unexpected error: {refusal:?}"),
     }
 }
 
 #[test]
-fn any_series_of_leaders_ends_with_equal_logs() {
+fn logs_converge_after_any_sequence_of_leaders() {
     for seed in 0..2000 {
         let run = std::panic::catch_unwind(|| {
             let mut dice = Dice::new(seed);
@@ -65,7 +66,7 @@ fn any_series_of_leaders_ends_with_equal_logs() {
             for _ in 0..60 {
                 match dice.roll(6) {
                     0 => {
-                        // Anybody may lead, also one that knows the least: an unclean election.
+                        // Elect any replica, including the one with the shortest log, as an unclean election can.
                         epoch += 1;
                         leader = dice.roll(3);
                         epoch_start = logs[leader].end();
@@ -83,7 +84,7 @@ fn any_series_of_leaders_ends_with_equal_logs() {
                 let mut rounds = 0;
                 while number != leader && fetch_once(&from, log, epoch, epoch_start, 100) {
                     rounds += 1;
-                    assert!(rounds < 100, "it does not end");
+                    assert!(rounds < 100, "the logs do not converge");
                 }
                 assert_eq!(*log, from);
             }
@@ -93,7 +94,7 @@ fn any_series_of_leaders_ends_with_equal_logs() {
 }
 
 #[test]
-fn fetches_of_another_leadership_are_refused_by_name() {
+fn invalid_fetches_are_rejected_with_specific_errors() {
     let leader = LeaderState::new(leadership(&[OTHER], 10), ms(0));
     let cache = one_epoch();
     let log = LeaderLog { start: at(5), appended: at(10), epochs: &cache };

@@ -1,11 +1,11 @@
-//! R15: when a leader sends producers away, when it names the next one, and when it goes on itself.
+//! Tests leadership transfer: when the leader stops appends, proposes a successor, or resumes (R15).
 
 use super::super::HandOver;
 use super::super::leader::{IsrProposal, PartitionChange, Proposed};
 use super::super::limits::{HAND_OVER_CLOSED_MAX, HAND_OVER_PATIENCE};
 use super::*;
 
-/// A leader of 100 stored records whose two followers hold these.
+/// Creates a leader with 100 written records, whose two followers are at these offsets.
 fn leader(ends: [i64; 2]) -> LeaderState {
     let mut leader = LeaderState::new(leadership(&[OTHER, THIRD], 100), ms(0));
     hear(&mut leader, 1, ends);
@@ -25,39 +25,39 @@ fn same_isr(proposal: &IsrProposal) -> PartitionChange {
 }
 
 #[test]
-fn the_next_leader_is_proposed_once_every_replica_in_sync_has_everything() {
+fn successor_is_proposed_once_isr_is_caught_up() {
     let mut leader = leader([100, 90]);
     leader.want_leader(OTHER, ms(1));
     assert_eq!(leader.hand_over(at(100), ms(2)), None);
-    assert!(leader.is_closed(), "the third is near, so nothing more is appended");
+    assert!(leader.is_closed(), "the third replica is nearly caught up, so appends stop");
     hear(&mut leader, 3, [100, 100]);
     let proposal = leader.hand_over(at(100), ms(3)).expect("everything is committed");
     assert_eq!(proposal.proposed, Proposed::Leader(HandOver { to: OTHER, end: at(100) }));
     assert_eq!(proposal.isr.len(), 3);
-    assert_eq!(leader.hand_over(at(100), ms(4)), None, "it is proposed once");
+    assert_eq!(leader.hand_over(at(100), ms(4)), None, "the transfer is proposed only once");
 }
 
 #[test]
-fn producers_are_served_while_a_replica_is_far_behind_or_the_wanted_one_may_not_lead() {
+fn appends_continue_while_a_replica_lags_or_successor_is_ineligible() {
     let mut leader = leader([100, 10]);
     leader.want_leader(OTHER, ms(1));
     let late = 10_000;
     assert_eq!(leader.hand_over(at(100), ms(late - 1)), None);
-    assert!(!leader.is_closed(), "the third was last caught up when this leadership began");
+    assert!(!leader.is_closed(), "the third replica was last caught up at the start of the epoch");
     hear(&mut leader, late, [100, 100]);
     leader.on_broker_change(OTHER, None);
     assert_eq!(leader.hand_over(at(100), ms(late)), None);
-    assert!(!leader.is_closed(), "the wanted one is fenced");
+    assert!(!leader.is_closed(), "the requested successor is fenced");
     assert_eq!(leader.hand_over(at(100), ms(late) + HAND_OVER_PATIENCE), None);
     leader.on_broker_change(OTHER, Some(registration(OTHER)));
     leader.want_leader(THIRD, ms(late));
     hear(&mut leader, late + 1, [100, 100]);
-    let proposal = leader.hand_over(at(100), ms(late + 1)).expect("the first wish was given up");
+    let proposal = leader.hand_over(at(100), ms(late + 1)).expect("the first transfer timed out");
     assert_eq!(proposal.proposed, Proposed::Leader(HandOver { to: THIRD, end: at(100) }));
 }
 
 #[test]
-fn a_leader_that_cannot_hand_over_in_time_serves_producers_again() {
+fn timed_out_transfer_resumes_appends() {
     let mut leader = leader([100, 90]);
     leader.leave(ms(1));
     assert!(leader.is_closed());
@@ -66,15 +66,15 @@ fn a_leader_that_cannot_hand_over_in_time_serves_producers_again() {
 }
 
 #[test]
-fn a_refused_leader_leads_on_and_one_that_was_not_answered_waits_for_a_new_partition_epoch() {
+fn rejected_transfer_resumes_and_unresolved_one_waits_for_partition_epoch() {
     let mut leader = leader([100, 100]);
     leader.leave(ms(2));
-    let refused = leader.hand_over(at(100), ms(2)).expect("the others have everything");
+    let refused = leader.hand_over(at(100), ms(2)).expect("the followers are caught up");
     leader.on_refused(&refused, ms(3));
     assert!(!leader.is_closed());
     leader.leave(ms(4));
     let lost = leader.hand_over(at(100), ms(4)).expect("nothing is pending");
-    // It may still be taken: the ISR as it is ends it, by a new partition epoch.
+    // The transfer may still be applied. Proposing the unchanged ISR resolves it by bumping the partition epoch.
     let again = leader.isr_retry().expect("something is pending");
     assert_eq!((again.proposed, &again.isr), (Proposed::Members, &lost.isr));
     leader.on_refused(&again, ms(5));

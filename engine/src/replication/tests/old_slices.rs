@@ -1,18 +1,18 @@
-//! R8 far back: what the WAL index keeps of old slices, against a model that is one vector of all slices.
+//! Tests the compact tier of the WAL index against a model that keeps every slice in a vector (R8).
 
 use super::super::wal_index::{HeldLog, Indexed, WalIndex};
 use super::*;
 
 const PARTITIONS: usize = 5;
 
-/// An index, and beside it everything that it was given and that was not cut.
+/// An index and its model, which holds every inserted slice that has not been truncated.
 struct Rig {
     index: WalIndex,
     bytes_max: usize,
     epochs: EpochCache,
     published: Vec<(PartitionKey, IndexedSlice)>,
     ends: [i64; PARTITIONS],
-    /// Published later than what follows them.
+    /// Slices that are held back to be published out of order.
     late: Vec<(PartitionKey, IndexedSlice)>,
 }
 
@@ -32,7 +32,8 @@ impl Rig {
         self.published.push((key, slice));
     }
 
-    /// An object with slices of most partitions, now and then behind a hole. Some objects are published late.
+    /// Publishes an object with slices for most partitions. Occasionally a slice follows a gap or the object is
+    /// delayed.
     fn put(&mut self, sequence: u64, dice: &mut Dice) {
         let is_late = dice.roll(20) == 0;
         for number in 0..PARTITIONS {
@@ -55,7 +56,7 @@ impl Rig {
         }
     }
 
-    /// What the model has from `from` on, without a gap.
+    /// Returns the model's contiguous slices starting at `from`.
     fn model(&self, key: PartitionKey, from: i64) -> Vec<IndexedSlice> {
         let of_partition = self.published.iter().filter(|(owner, slice)| *owner == key && slice.next > at(from));
         let mut slices: Vec<IndexedSlice> = of_partition.map(|(_, slice)| *slice).collect();
@@ -65,17 +66,20 @@ impl Rig {
         slices.into_iter().take_while(follows).collect()
     }
 
-    /// Asks the index for what follows `from`, and says how many slices it gave and how many the model has.
+    /// Compares a lookup at `from` with the model, and returns the slice counts of the index and the model.
     fn ask(&self, key: PartitionKey, from: i64) -> (usize, usize) {
         let (found, expected) = (self.index.references_from(key, at(from)), self.model(key, from));
         let mut count = 0;
         for (found, expected) in found.zip(&expected) {
             let facts = |slice: &IndexedSlice| (slice.object, slice.base, slice.next, slice.leader_epoch);
             assert_eq!(facts(&found), facts(expected));
-            assert!(found.start <= expected.start && expected.end <= found.end, "a GET reaches over the slice");
+            assert!(found.start <= expected.start && expected.end <= found.end, "the byte range must cover the slice");
             count += 1;
         }
-        assert!(self.index.references_from(key, at(from)).count() <= expected.len(), "nothing is made up");
+        assert!(
+            self.index.references_from(key, at(from)).count() <= expected.len(),
+            "the index must not return extra slices"
+        );
         (count, expected.len())
     }
 }
@@ -84,7 +88,7 @@ fn partition(number: usize) -> PartitionKey {
     PartitionKey { partition: PartitionIndex::new(i32::try_from(number).expect("a few")), ..key() }
 }
 
-/// Its object differs from all others in more than its number.
+/// Gives the slice's object a unique length and checksum, so that mixed-up objects are detected.
 fn distinct(slice: IndexedSlice) -> IndexedSlice {
     let crc = u32::try_from(slice.object.sequence).expect("a few");
     let object = ObjectReference { object_length: 100_000 + crc, manifest_crc32c: crc, ..slice.object };
@@ -92,7 +96,7 @@ fn distinct(slice: IndexedSlice) -> IndexedSlice {
 }
 
 #[test]
-fn old_slices_are_found_as_they_were_published_in_whatever_order() {
+fn compact_slices_match_model_for_any_publication_order() {
     for seed in 0..30 {
         let (mut rig, mut dice) = (Rig::new(64 << 10), Dice::new(seed));
         for sequence in 0..400 {
@@ -109,7 +113,7 @@ fn old_slices_are_found_as_they_were_published_in_whatever_order() {
 }
 
 #[test]
-fn what_a_truncation_cut_is_never_found() {
+fn truncated_slices_are_never_returned() {
     for seed in 0..10 {
         let (mut rig, mut dice) = (Rig::new(64 << 10), Dice::new(seed));
         for sequence in 0..300 {
@@ -125,17 +129,20 @@ fn what_a_truncation_cut_is_never_found() {
             rig.put(sequence, &mut dice);
         }
         rig.publish_late();
-        // What was left of a stretch may be gone, too.
+        // Truncation removes whole blocks, so some slices below its offset may be missing too.
         for from in (0..rig.ends[0]).step_by(499) {
             let (found, expected) = rig.ask(cut, from);
-            assert!(found == expected || from < end, "seed {seed}: what came after the cut, from {from}");
+            assert!(
+                found == expected || from < end,
+                "seed {seed}: slices added after the truncation are missing from {from}"
+            );
         }
         assert_eq!(rig.ask(cut, rig.ends[0] - 1), (1, 1), "seed {seed}");
     }
 }
 
 #[test]
-fn a_hundred_partitions_are_known_for_a_thousand_objects_in_a_quarter_of_a_mebibyte() {
+fn thousand_objects_of_hundred_partitions_fit_in_256_kib() {
     let (epochs, bytes_max) = (one_epoch(), 256 << 10);
     let held = HeldLog { local_start: Offset::ZERO, appended: at(i64::MAX), epochs: &epochs };
     let mut index = WalIndex::new(ME, bytes_max);
@@ -152,12 +159,12 @@ fn a_hundred_partitions_are_known_for_a_thousand_objects_in_a_quarter_of_a_mebib
             assert!((0..100).all(|number| index.references_from(partition(number), at(0)).count() == 1000));
         }
     }
-    assert_eq!(index.references_from(partition(0), at(0)).count(), 0, "the oldest are forgotten");
+    assert_eq!(index.references_from(partition(0), at(0)).count(), 0, "the oldest slices are evicted");
     assert!((0..100).all(|number| index.references_from(partition(number), at(11_000)).count() == 900));
 }
 
 #[test]
-fn old_slices_are_forgotten_before_their_objects_are_deleted() {
+fn compact_slices_expire_before_their_objects_are_deleted() {
     let epochs = one_epoch();
     let held = HeldLog { local_start: Offset::ZERO, appended: at(1000), epochs: &epochs };
     let mut index = WalIndex::new(ME, 4096);
@@ -174,7 +181,7 @@ fn old_slices_are_forgotten_before_their_objects_are_deleted() {
 }
 
 #[test]
-fn only_objects_of_this_broker_since_it_registered_are_kept_for_long() {
+fn compact_tier_keeps_only_objects_of_current_broker_epoch() {
     let epochs = one_epoch();
     let held = HeldLog { local_start: Offset::ZERO, appended: at(1000), epochs: &epochs };
     let mut index = WalIndex::new(ME, 4096);

@@ -1,4 +1,4 @@
-//! R9 and R12 from the leader's side: references, bytes, or nothing yet.
+//! Tests the leader's choice between references, direct replication and waiting (R9, R12).
 
 use super::super::fetch_plan::{BytesReason, Plan, ReplyBudget, Situation, first_lacked, plan};
 use super::super::progress::HandedBy;
@@ -14,7 +14,7 @@ pub(super) struct Case {
     upload: Option<UploadProgress>,
     index: WalIndex,
     appended: i64,
-    /// Number of the last object that may be named to a follower that is behind.
+    /// The read-ahead limit for a lagging follower.
     pub(super) through: u64,
 }
 
@@ -46,7 +46,7 @@ impl Case {
         self.ask_within(asked, now, &mut ReplyBudget::new(1 << 20))
     }
 
-    /// Number of the first object that the follower lacks something of.
+    /// Applies a fetch and returns the sequence number of the first object that the follower needs.
     fn lacks(&mut self, asked: ReplicaFetch, now: u64) -> Option<u64> {
         let taken = checked(asked, &self.leader, self.appended);
         self.leader.on_follower_fetch(&taken, ms(now));
@@ -88,21 +88,25 @@ fn bytes(from: i64, below: i64, why: BytesReason) -> Plan {
 }
 
 #[test]
-fn a_reference_is_handed_out_once_in_a_session() {
+fn reference_is_sent_once_per_session() {
     let mut case = Case::new(20);
     case.upload().lend(at(20), ms(0));
     case.publish(slice(1, 0, 10));
     case.publish(slice(2, 10, 20));
     assert_eq!(case.ask(fetch(OTHER, (1, 1), 0), 1), Plan::References(vec![slice(1, 0, 10), slice(2, 10, 20)]));
     assert_eq!(case.ask(fetch(OTHER, (1, 2), 0), 2), Plan::Empty { until: Some(ms(1001)) });
-    assert_eq!(case.ask(fetch(OTHER, (1, 3), 10), 3), Plan::Empty { until: Some(ms(1003)) }, "it gets on");
-    // A new session has lost what the old one was given.
+    assert_eq!(
+        case.ask(fetch(OTHER, (1, 3), 10), 3),
+        Plan::Empty { until: Some(ms(1003)) },
+        "progress restarts the timer"
+    );
+    // A new session gets the unwritten references again.
     assert_eq!(case.ask(fetch(OTHER, (2, 1), 10), 4), Plan::References(vec![slice(2, 10, 20)]));
     assert_eq!(case.ask(fetch(OTHER, (2, 2), 20), 5), Plan::Empty { until: None });
 }
 
 #[test]
-fn more_references_do_not_put_off_the_bytes_of_a_follower_that_stores_nothing() {
+fn further_references_do_not_delay_fallback_for_stalled_follower() {
     let mut case = Case::new(20);
     case.upload().lend(at(20), ms(0));
     case.publish(slice(1, 0, 10));
@@ -113,7 +117,7 @@ fn more_references_do_not_put_off_the_bytes_of_a_follower_that_stores_nothing() 
 }
 
 #[test]
-fn bytes_in_flight_are_waited_for_until_the_fallback_time() {
+fn pending_upload_is_awaited_until_fallback_time() {
     let mut case = Case::new(20);
     case.upload().lend(at(20), ms(100));
     assert_eq!(case.ask(fetch(OTHER, (1, 1), 0), 200), Plan::Empty { until: Some(ms(1100)) });
@@ -121,12 +125,12 @@ fn bytes_in_flight_are_waited_for_until_the_fallback_time() {
 }
 
 #[test]
-fn trouble_ends_in_bytes_at_once_and_a_success_ends_in_references_again() {
+fn upload_timeout_falls_back_until_an_upload_succeeds() {
     let mut case = Case::new(20);
     case.upload().lend(at(20), ms(0));
     assert_eq!(case.upload().give_up_if_due(at(20), ms(1000)), GaveUp::Yes);
     assert_eq!(case.ask(fetch(OTHER, (1, 1), 0), 1001), bytes(0, 20, BytesReason::UploadLate));
-    // More is produced and offered: still no waiting for the bucket.
+    // New records are also sent directly, without waiting for their upload.
     case.appended = 30;
     case.leader.on_stored(at(30), ms(1010));
     case.upload().lend(at(30), ms(1010));
@@ -141,7 +145,7 @@ fn trouble_ends_in_bytes_at_once_and_a_success_ends_in_references_again() {
 }
 
 #[test]
-fn bytes_fill_a_hole_only_up_to_the_next_slice() {
+fn direct_replication_fills_gap_only_up_to_next_slice() {
     let mut case = Case::new(40);
     case.upload().lend(at(10), ms(0));
     case.publish(slice(1, 0, 10));
@@ -153,7 +157,7 @@ fn bytes_fill_a_hole_only_up_to_the_next_slice() {
 }
 
 #[test]
-fn the_leader_obeys_bytes_until_and_then_goes_back_to_references() {
+fn leader_honors_requested_fallback_and_then_resumes_references() {
     let mut case = Case::new(30);
     case.upload().lend(at(30), ms(0));
     case.publish(slice(1, 0, 10));
@@ -162,7 +166,7 @@ fn the_leader_obeys_bytes_until_and_then_goes_back_to_references() {
     let mut asked = fetch(OTHER, (1, 2), 0);
     asked.bytes_until = Some(at(10));
     assert_eq!(case.ask(asked, 2), bytes(0, 30, BytesReason::BytesUntil));
-    // Under way: not sent a second time while the follower stores them.
+    // The batches are in flight, so they are not sent again while the follower writes them.
     asked.place.number = 3;
     assert!(matches!(case.ask(asked, 3), Plan::Empty { until: Some(_) }));
     case.leader.on_stored(at(40), ms(4));
@@ -173,7 +177,7 @@ fn the_leader_obeys_bytes_until_and_then_goes_back_to_references() {
 }
 
 #[test]
-fn references_that_lead_to_nothing_are_replaced_by_bytes() {
+fn references_without_progress_fall_back_to_direct_replication() {
     let mut case = Case::new(20);
     case.upload().lend(at(20), ms(0));
     case.publish(slice(1, 0, 20));
@@ -183,12 +187,16 @@ fn references_that_lead_to_nothing_are_replaced_by_bytes() {
 }
 
 #[test]
-fn without_an_object_path_everything_is_bytes_and_only_what_is_stored() {
+fn without_remote_wal_written_records_are_sent_directly() {
     let mut case = Case::new(20);
     case.upload = None;
     case.appended = 25;
     assert_eq!(case.ask(fetch(OTHER, (1, 1), 0), 1), bytes(0, 20, BytesReason::NoReferences));
-    assert_eq!(case.ask(fetch(OTHER, (1, 2), 0), 2), Plan::Empty { until: Some(ms(1001)) }, "under way");
+    assert_eq!(
+        case.ask(fetch(OTHER, (1, 2), 0), 2),
+        Plan::Empty { until: Some(ms(1001)) },
+        "the batches are in flight"
+    );
     assert_eq!(case.ask(fetch(OTHER, (1, 3), 20), 3), Plan::Empty { until: None });
     assert_eq!(case.ask(fetch(OTHER, (2, 1), 0), 4), bytes(0, 20, BytesReason::NoReferences), "a new session");
     let mut case = Case::new(20);
@@ -200,10 +208,10 @@ fn without_an_object_path_everything_is_bytes_and_only_what_is_stored() {
 }
 
 #[test]
-fn objects_count_whole_and_the_first_one_that_does_not_fit_ends_the_reply_for_all() {
+fn first_object_over_budget_ends_response_for_all_partitions() {
     let mut case = Case::new(80);
     case.upload().lend(at(80), ms(0));
-    // Objects of 100,000 bytes; the reply takes one MiB, and one object whatever its size.
+    // Each object has 100,000 bytes, so ten fit in the 1 MiB limit.
     for sequence in 0..20 {
         let base = i64::try_from(sequence).expect("few") * 4;
         case.publish(slice(sequence, base, base + 4));
@@ -211,15 +219,15 @@ fn objects_count_whole_and_the_first_one_that_does_not_fit_ends_the_reply_for_al
     let mut budget = ReplyBudget::new(1);
     let plan = case.ask_within(fetch(OTHER, (1, 1), 0), 1, &mut budget);
     assert!(matches!(plan, Plan::References(slices) if slices.len() == 10));
-    assert_eq!(budget.bytes_left(), 1, "record bytes have their own");
+    assert_eq!(budget.bytes_left(), 1, "references do not consume the record byte budget");
     let again = case.ask_within(fetch(OTHER, (2, 1), 0), 2, &mut budget);
-    assert!(matches!(again, Plan::References(slices) if slices.len() == 10), "they are in the reply already");
+    assert!(matches!(again, Plan::References(slices) if slices.len() == 10), "the objects are already in the response");
     let further = case.ask_within(fetch(OTHER, (3, 1), 40), 3, &mut budget);
     assert_eq!(further, Plan::Empty { until: None });
 }
 
 #[test]
-fn a_follower_that_is_behind_is_told_of_objects_as_far_as_all_its_partitions_are() {
+fn lagging_follower_gets_references_up_to_read_ahead_limit() {
     let mut case = Case::new(40);
     case.upload().lend(at(40), ms(0));
     for (sequence, base) in [(5, 0), (6, 10), (9, 20), (12, 30)] {
@@ -234,20 +242,24 @@ fn a_follower_that_is_behind_is_told_of_objects_as_far_as_all_its_partitions_are
     assert_eq!(case.lacks(fetch(OTHER, (1, 4), 30), behind + 3), Some(12));
     case.through = 12;
     assert_eq!(case.ask(fetch(OTHER, (1, 5), 30), behind + 4), Plan::References(vec![slice(12, 30, 40)]));
-    // What does not get on holds up nobody.
+    // A stalled partition does not hold back the others.
     assert_eq!(case.lacks(fetch(OTHER, (1, 6), 30), behind + 400), None);
-    assert_eq!(case.lacks(fetch(OTHER, (1, 7), 40), behind + 401), None, "it lacks nothing");
+    assert_eq!(case.lacks(fetch(OTHER, (1, 7), 40), behind + 401), None, "the follower is caught up");
     case.through = 0;
     case.appended = 50;
     case.leader.on_stored(at(50), ms(behind + 402));
     case.upload().lend(at(50), ms(behind + 402));
     case.publish(slice(13, 40, 50));
     let plan = case.ask(fetch(OTHER, (1, 8), 40), behind + 403);
-    assert_eq!(plan, Plan::References(vec![slice(13, 40, 50)]), "one that held everything a moment ago is not behind");
+    assert_eq!(
+        plan,
+        Plan::References(vec![slice(13, 40, 50)]),
+        "a recently caught-up follower is exempt from the limit"
+    );
 }
 
 #[test]
-fn shards_share_the_objects_of_a_reply() {
+fn shards_share_the_object_limit_of_a_response() {
     let mut case = Case::new(100);
     case.upload().lend(at(100), ms(0));
     for base in 0..100 {
@@ -260,7 +272,7 @@ fn shards_share_the_objects_of_a_reply() {
 }
 
 #[test]
-fn slices_of_an_older_epoch_come_as_bytes() {
+fn slices_of_older_epoch_use_direct_replication() {
     let mut case = Case::new(20);
     let mut old = slice(1, 0, 10);
     old.leader_epoch = LeaderEpoch::new(2);
@@ -273,16 +285,16 @@ fn slices_of_an_older_epoch_come_as_bytes() {
 }
 
 #[test]
-fn a_follower_is_given_no_more_than_it_can_keep() {
+fn in_flight_references_are_limited_to_follower_buffer() {
     gets_eighty_megabytes_in_parts(8 << 20);
 }
 
 #[test]
-fn a_follower_keeps_the_bytes_that_compressed_slices_become() {
+fn in_flight_limit_counts_uncompressed_bytes() {
     gets_eighty_megabytes_in_parts(1 << 20);
 }
 
-/// Ten slices of 8 MiB, each so long in the bucket.
+/// Replicates ten slices of 8 MiB that each take `end` bytes in the bucket, and checks how many are in flight.
 fn gets_eighty_megabytes_in_parts(end: u32) {
     let megabytes = |sequence: u64, base: i64| {
         let whole = ObjectReference { object_length: end, ..object(sequence) };
@@ -299,15 +311,15 @@ fn gets_eighty_megabytes_in_parts(end: u32) {
         match case.ask_within(fetch(OTHER, (1, request), stored), request, &mut budget) {
             Plan::References(slices) => given += slices.len(),
             Plan::Empty { .. } => {
-                assert!((1..=4).contains(&given), "{given} objects of 8 MiB are under way");
+                assert!((1..=4).contains(&given), "{given} objects of 8 MiB are in flight");
                 stored += 10;
                 given -= 1;
             }
-            Plan::Bytes { .. } => panic!("references are the rule"),
+            Plan::Bytes { .. } => panic!("unexpected fallback to direct replication"),
         }
         if stored == 100 {
             return;
         }
     }
-    panic!("the follower gets everything, a few at a time; it is at {stored}");
+    panic!("the follower did not catch up and is at {stored}");
 }

@@ -1,5 +1,5 @@
-//! R11: the high watermark against a model of brokers, controller and network in which everything may be late, lost or
-//! overtaken.
+//! Tests the high watermark and ISR changes (R11), including against a model in which any message may be delayed, lost
+//! or reordered.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::super::progress::FetchVerdict;
 use super::*;
 
 #[test]
-fn the_watermark_waits_for_every_member_and_for_unknown_ends() {
+fn high_watermark_waits_for_every_isr_member() {
     let mut leader = LeaderState::new(leadership(&[OTHER, THIRD], 100), ms(0));
     let taken = checked(fetch(OTHER, (1, 1), 80), &leader, 100);
     assert_eq!(leader.on_follower_fetch(&taken, ms(1)), FetchVerdict::Taken { high_watermark: None });
@@ -20,7 +20,7 @@ fn the_watermark_waits_for_every_member_and_for_unknown_ends() {
 }
 
 #[test]
-fn a_follower_may_hold_more_than_its_leader_has_stored() {
+fn follower_may_be_ahead_of_leader_written_offset() {
     let mut leader = LeaderState::new(leadership(&[OTHER], 100), ms(0));
     let taken = checked(fetch(OTHER, (1, 1), 120), &leader, 120);
     let verdict = leader.on_follower_fetch(&taken, ms(1));
@@ -29,14 +29,14 @@ fn a_follower_may_hold_more_than_its_leader_has_stored() {
 }
 
 #[test]
-fn fetches_that_were_overtaken_change_nothing() {
+fn stale_fetches_are_ignored() {
     let mut leader = LeaderState::new(leadership(&[OTHER], 100), ms(0));
     let older = checked(fetch(OTHER, (1, 1), 90), &leader, 100);
     let newer = checked(fetch(OTHER, (1, 2), 50), &leader, 100);
     leader.on_follower_fetch(&newer, ms(1));
     assert_eq!(leader.on_follower_fetch(&older, ms(2)), FetchVerdict::Stale);
     assert_eq!(leader.high_watermark(), at(50));
-    // A new process of that broker: whatever the old one sent is stale, also from a session with a larger number.
+    // After the follower restarts, every fetch from its old process is stale, even one with a higher session number.
     let mut reborn = fetch(OTHER, (1, 0), 50);
     reborn.broker_epoch = Some(BrokerEpoch::new(500));
     let reborn = checked(reborn, &leader, 100);
@@ -47,21 +47,21 @@ fn fetches_that_were_overtaken_change_nothing() {
 }
 
 #[test]
-fn where_objects_confirm_the_watermark_waits_for_bucket_and_own_disk_and_for_no_replica() {
+fn object_mode_high_watermark_waits_for_bucket_and_local_write_only() {
     let mut start = leadership(&[OTHER], 8);
     (start.min_insync, start.isr) = (2, vec![ME]);
     start.ack_rule = AckRule::Objects { in_bucket: at(5) };
     let mut leader = LeaderState::new(start, ms(0));
-    assert_eq!(leader.high_watermark(), at(5), "what an earlier leader put there is committed");
+    assert_eq!(leader.high_watermark(), at(5), "records uploaded by an earlier leader are committed");
     assert_eq!(leader.on_in_bucket(at(7), ms(1)), Some(at(7)));
     assert_eq!(leader.acks_all(at(7)), AcksAll::Ready);
-    assert_eq!(leader.on_in_bucket(at(20), ms(2)), Some(at(8)), "the disk is late");
+    assert_eq!(leader.on_in_bucket(at(20), ms(2)), Some(at(8)), "the local write is behind the upload");
     assert_eq!(leader.on_stored(at(30), ms(3)), Some(at(20)));
     assert_eq!(leader.acks_all(at(21)), AcksAll::Waiting);
 }
 
 #[test]
-fn too_few_in_sync_replicas_stop_the_watermark_and_acks_all() {
+fn isr_below_minimum_blocks_high_watermark_and_acks_all() {
     let mut start = leadership(&[OTHER], 100);
     start.min_insync = 2;
     start.isr = vec![ME];
@@ -70,8 +70,8 @@ fn too_few_in_sync_replicas_stop_the_watermark_and_acks_all() {
     assert_eq!(leader.high_watermark(), Offset::ZERO);
     let taken = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
     leader.on_follower_fetch(&taken, ms(1));
-    let proposal = leader.isr_expand(ms(1)).expect("it reached the watermark");
-    assert_eq!(leader.high_watermark(), Offset::ZERO, "a proposal is not yet a member");
+    let proposal = leader.isr_expand(ms(1)).expect("the follower reached the high watermark");
+    assert_eq!(leader.high_watermark(), Offset::ZERO, "a proposed member does not count towards the minimum");
     let change = PartitionChange {
         partition_epoch: proposal.partition_epoch.next(),
         isr: vec![ME, OTHER],
@@ -82,7 +82,7 @@ fn too_few_in_sync_replicas_stop_the_watermark_and_acks_all() {
 }
 
 #[test]
-fn acks_all_of_an_isr_that_shrank_below_the_minimum_is_too_few() {
+fn acks_all_fails_after_isr_shrinks_below_minimum() {
     let mut start = leadership(&[OTHER], 100);
     start.min_insync = 2;
     let mut leader = LeaderState::new(start, ms(0));
@@ -94,7 +94,7 @@ fn acks_all_of_an_isr_that_shrank_below_the_minimum_is_too_few() {
 }
 
 #[test]
-fn the_minimum_is_never_more_than_there_are_replicas() {
+fn min_insync_is_capped_at_replica_count() {
     let mut start = leadership(&[], 100);
     start.min_insync = 2;
     let leader = LeaderState::new(start, ms(0));
@@ -103,7 +103,7 @@ fn the_minimum_is_never_more_than_there_are_replicas() {
 }
 
 #[test]
-fn joiners_need_the_watermark_the_start_of_the_epoch_and_a_live_registration() {
+fn isr_expansion_requires_high_watermark_epoch_start_and_current_broker_epoch() {
     let mut start = leadership(&[OTHER], 100);
     start.isr = vec![ME];
     start.high_watermark = at(40);
@@ -116,32 +116,32 @@ fn joiners_need_the_watermark_the_start_of_the_epoch_and_a_live_registration() {
         let log = LeaderLog { start: Offset::ZERO, appended: at(150), epochs: &epochs };
         let mut asked = fetch(OTHER, (1, u64::try_from(end).expect("positive")), end);
         asked.last_epoch = Some(LeaderEpoch::new(if end > 100 { 3 } else { 2 }));
-        let taken = check_fetch(asked, &leader, log).expect("it fits");
+        let taken = check_fetch(asked, &leader, log).expect("fetch is valid");
         leader.on_follower_fetch(&taken, ms(2));
         leader.on_broker_change(OTHER, None);
         assert_eq!(leader.isr_expand(ms(2)), None, "a fenced broker does not join");
         leader.on_broker_change(OTHER, Some(BrokerEpoch::new(999)));
-        assert_eq!(leader.isr_expand(ms(2)), None, "another process of it is registered");
+        assert_eq!(leader.isr_expand(ms(2)), None, "the fetch came from another broker epoch");
         leader.on_broker_change(OTHER, Some(registration(OTHER)));
         assert_eq!(leader.isr_expand(ms(2)).is_some(), joins, "end {end}");
     }
 }
 
 #[test]
-fn the_watermark_waits_for_a_proposed_member_until_a_partition_epoch_is_seen() {
+fn high_watermark_waits_for_proposed_member_until_new_partition_epoch() {
     let mut start = leadership(&[OTHER], 100);
     start.isr = vec![ME];
     let mut leader = LeaderState::new(start, ms(0));
     let taken = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
     leader.on_follower_fetch(&taken, ms(1));
-    let proposal = leader.isr_expand(ms(1)).expect("it holds everything");
+    let proposal = leader.isr_expand(ms(1)).expect("the follower is caught up");
     leader.on_broker_change(OTHER, None);
-    assert_eq!(leader.on_stored(at(200), ms(100_000)), None, "it may be a member by now");
+    assert_eq!(leader.on_stored(at(200), ms(100_000)), None, "the follower may already be in the ISR");
     let again = leader.isr_retry();
     assert_eq!(again, None, "a fenced broker cannot be proposed");
-    let confirm = leader.isr_confirm(ms(100_000)).expect("nothing was heard for too long");
+    let confirm = leader.isr_confirm(ms(100_000)).expect("the proposal is overdue");
     assert_eq!(confirm.isr, [(ME, registration(ME))]);
-    // The proposal was lost, the confirmation was applied: the partition epoch ends both.
+    // The first proposal was lost and the second was applied. The new partition epoch resolves both.
     let change =
         PartitionChange { partition_epoch: confirm.partition_epoch.next(), isr: vec![ME], replicas: vec![ME, OTHER] };
     assert_eq!(leader.on_partition_change(change, ms(100_001)), Some(at(200)));
@@ -150,14 +150,14 @@ fn the_watermark_waits_for_a_proposed_member_until_a_partition_epoch_is_seen() {
 }
 
 #[test]
-fn a_refusal_ends_a_proposal_only_if_no_second_copy_is_under_way() {
+fn rejection_resolves_proposal_only_if_it_was_sent_once() {
     for copies in [1, 2] {
         let mut start = leadership(&[OTHER], 100);
         start.isr = vec![ME];
         let mut leader = LeaderState::new(start, ms(0));
         let taken = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
         leader.on_follower_fetch(&taken, ms(1));
-        let proposal = leader.isr_expand(ms(1)).expect("it holds everything");
+        let proposal = leader.isr_expand(ms(1)).expect("the follower is caught up");
         if copies == 2 {
             assert_eq!(leader.isr_retry().as_ref(), Some(&proposal));
         }
@@ -166,19 +166,19 @@ fn a_refusal_ends_a_proposal_only_if_no_second_copy_is_under_way() {
     }
 }
 
-/// The world around one leader, in which everything is as it really is.
+/// A model of the followers, the controller and the network around one leader.
 struct World {
     dice: Dice,
     now: u64,
     leader: LeaderState,
     appended: i64,
-    /// What each follower has really stored, and its live registration.
+    /// The actual written offset and current broker epoch of each follower.
     followers: BTreeMap<BrokerId, (i64, BrokerEpoch)>,
     sessions: u64,
     fetches: Vec<ReplicaFetch>,
     proposals: Vec<IsrProposal>,
     refusals: Vec<IsrProposal>,
-    /// The controller's truth.
+    /// The ISR as committed by the controller.
     isr: Vec<BrokerId>,
     partition_epoch: PartitionEpoch,
     fenced: Vec<BrokerId>,
@@ -238,7 +238,7 @@ impl World {
         self.check();
     }
 
-    /// A follower stores some of what the leader has appended.
+    /// Makes a random follower write some of the leader's records.
     fn replicate(&mut self) {
         let broker = self.follower();
         let room = usize::try_from(self.appended - self.followers[&broker].0).expect("not ahead");
@@ -255,7 +255,7 @@ impl World {
         self.fetches.push(fetch);
     }
 
-    /// Any fetch of those under way arrives, or is lost.
+    /// Delivers or drops a random fetch in flight.
     fn deliver_fetch(&mut self) {
         if self.fetches.is_empty() {
             return;
@@ -278,7 +278,7 @@ impl World {
         self.proposals.extend(proposal);
     }
 
-    /// Any proposal reaches the controller, which applies it or refuses it.
+    /// Drops a random proposal or delivers it to the controller, which applies or rejects it.
     fn control(&mut self) {
         if self.proposals.is_empty() {
             return;
@@ -307,7 +307,7 @@ impl World {
         }));
     }
 
-    /// The metadata log reaches the leader in order, at some time.
+    /// Delivers the next metadata event to the leader. Events may be delayed but are never reordered.
     fn deliver_event(&mut self) {
         if self.events.is_empty() {
             return;
@@ -326,7 +326,7 @@ impl World {
         }
     }
 
-    /// A follower's process dies; half of the time its machine loses what was not synced, and it leaves the ISR (R3).
+    /// Restarts a follower. In half of the cases it loses unsynced records and leaves the ISR (R3).
     fn restart(&mut self) {
         if self.dice.roll(4) != 0 {
             return;
@@ -361,18 +361,21 @@ impl World {
         }
     }
 
-    /// What may never be otherwise.
+    /// Asserts the high watermark invariants.
     fn check(&mut self) {
         let high_watermark = self.leader.high_watermark();
-        assert!(high_watermark >= self.high_watermark, "the watermark fell");
+        assert!(high_watermark >= self.high_watermark, "the high watermark decreased");
         self.high_watermark = high_watermark;
-        assert!(high_watermark <= self.leader.stored(), "not stored here");
+        assert!(high_watermark <= self.leader.stored(), "the high watermark exceeds the leader's written offset");
         for member in self.isr.iter().filter(|member| **member != ME) {
-            assert!(high_watermark.get() <= self.followers[member].0, "{member} is in sync and does not hold it");
+            assert!(
+                high_watermark.get() <= self.followers[member].0,
+                "ISR member {member} is below the high watermark"
+            );
         }
     }
 
-    /// Nothing is lost any more, everybody fetches: the watermark must reach the end.
+    /// Stops injecting faults and checks that the high watermark reaches the log end offset.
     fn settle(&mut self) {
         self.fetches.clear();
         for broker in [OTHER, THIRD] {
@@ -415,7 +418,7 @@ impl World {
 }
 
 #[test]
-fn the_watermark_never_passes_a_member_of_the_committed_isr_whatever_is_late_or_lost() {
+fn high_watermark_never_passes_committed_isr_under_message_faults() {
     for seed in 0..600 {
         let run = std::panic::catch_unwind(|| {
             let mut world = World::new(seed);
