@@ -240,7 +240,12 @@ impl Recovery<'_> {
                 self.how.log_start = None;
                 return self.adopt(verified).await;
             }
-            tracing::warn!(dir = %self.folder.display(), end = %verified.end, %start, "log end offset is below the log start offset; resetting to an empty log");
+            tracing::warn!(
+                dir = %self.folder.display(),
+                end = %verified.end,
+                %start,
+                "log end offset is below the log start offset; resetting to an empty log"
+            );
             self.remove_all_but(start).await?;
             return self.begin_at(start).await;
         }
@@ -283,7 +288,11 @@ impl Recovery<'_> {
                 Some(verified) => return Ok(verified),
                 None => {
                     depth = if depth == Depth::Resume { Depth::Segment } else { Depth::All };
-                    tracing::warn!(dir = %self.folder.display(), ?depth, "state files are inconsistent with the log; scanning more of it");
+                    tracing::warn!(
+                        dir = %self.folder.display(),
+                        ?depth,
+                        "state files are inconsistent with the log; scanning more of it"
+                    );
                 }
             }
         }
@@ -425,7 +434,11 @@ impl Recovery<'_> {
             remove_segment(self.folder, *base).await?;
         }
         for offset in self.found.snapshots.iter().filter(|offset| **offset > verified.end) {
-            tracing::warn!(dir = %self.folder.display(), %offset, "deleting producer snapshot beyond the recovered log end offset");
+            tracing::warn!(
+                dir = %self.folder.display(),
+                %offset,
+                "deleting producer snapshot beyond the recovered log end offset"
+            );
             remove_if_there(&FileKind::Snapshot.path(self.folder, *offset)).await?;
         }
         if kept < self.found.segments.len() || self.found.snapshots.last().is_some_and(|offset| *offset > verified.end)
@@ -551,7 +564,13 @@ impl Recovery<'_> {
         let point = self.how.recovery_point.unwrap_or(Offset::ZERO);
         for segment in segments {
             let mut position = Position::new(segment.index.position_before(point)).block();
-            tracing::warn!(dir = %self.folder.display(), base = %segment.base, from = position.get(), to = segment.end.get(), "rewriting segment data after a disk failure");
+            tracing::warn!(
+                dir = %self.folder.display(),
+                base = %segment.base,
+                from = position.get(),
+                to = segment.end.get(),
+                "rewriting segment data after a disk failure"
+            );
             while position < segment.end {
                 let len = segment.end.since(position).min(SCAN_BYTES);
                 let bytes = segment.file.read(position.in_file(), len).await?;

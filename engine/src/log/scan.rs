@@ -201,7 +201,13 @@ impl<'a> Scanner<'a> {
 
     fn warn(&self, base: Offset, at: Position, file_len: u64, reason: &str) {
         let file = FileKind::Log.path(self.folder, base);
-        tracing::warn!(file = %file.display(), position = at.get(), file_len, reason, "found invalid data after the last valid batch in segment");
+        tracing::warn!(
+            file = %file.display(),
+            position = at.get(),
+            file_len,
+            reason,
+            "found invalid data after the last valid batch in segment"
+        );
     }
 }
 

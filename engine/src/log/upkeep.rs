@@ -164,7 +164,12 @@ impl Log {
         let decided = self.decide_retention(now_ms, below.min(self.stored())).await?;
         if let Some(timestamp_ms) = decided.future {
             let (topic, partition) = (&self.0.topic, self.0.key.partition);
-            tracing::warn!(%topic, %partition, timestamp_ms, "a future timestamp is blocking time-based retention of the oldest segment");
+            tracing::warn!(
+                %topic,
+                %partition,
+                timestamp_ms,
+                "a future timestamp is blocking time-based retention of the oldest segment"
+            );
         }
         let mut segments = decided.segments;
         if self.0.settings.get().older == Older::InTier {
