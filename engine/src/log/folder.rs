@@ -181,8 +181,7 @@ impl DataFolder {
     /// Returns an I/O error if the file cannot be written.
     pub async fn leave_failed(path: &Path) -> io::Result<()> {
         let text = "A write or sync failed in this log directory. \
-                    The next startup rewrites all data after the recovery \
-             points.\n";
+                    The next startup rewrites all data after the recovery points.\n";
         fs::replace_file(&path.join(FAILED_FILE), text.into()).await
     }
 

@@ -235,8 +235,13 @@ impl Recovery<'_> {
             // Trust the checkpointed log start offset only if the recovery point confirms it. Otherwise one corrupt
             // number would discard valid records.
             if self.how.recovery_point.is_none_or(|point| point < start) {
-                tracing::warn!(dir = %self.folder.display(), end = %verified.end, %start, file = LOG_START_FILE, "checkpointed log start offset is beyond the log end offset; using the first segment's base \
-                     offset instead");
+                tracing::warn!(
+                    dir = %self.folder.display(),
+                    end = %verified.end,
+                    %start,
+                    file = LOG_START_FILE,
+                    "checkpointed log start offset is beyond the log end offset; using the first segment instead"
+                );
                 self.how.log_start = None;
                 return self.adopt(verified).await;
             }
