@@ -5,18 +5,16 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use sakia_benches::{Per, time};
-use sakia_engine::log::epochs::EpochCache;
-use sakia_engine::replication::fetch_plan::{LeaderLog, Plan, ReplicaFetch, Situation, check_fetch, plan};
-use sakia_engine::replication::read_ahead::Through;
-use sakia_engine::replication::wal_index::HeldLog;
-use sakia_engine::replication::{
-    AckRule, IndexedSlice, LeaderState, Leadership, ReplyBudget, UploadProgress, WalIndex,
-};
+use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, PartitionKey, Uuid,
 };
 use sakia_remote::ObjectReference;
 use sakia_remote::wal_tag::{FetchPlace, Wants};
+use sakia_replication::fetch_plan::{LeaderLog, Plan, ReplicaFetch, Situation, check_fetch, plan};
+use sakia_replication::read_ahead::Through;
+use sakia_replication::wal_index::HeldLog;
+use sakia_replication::{AckRule, IndexedSlice, LeaderState, Leadership, ReplyBudget, UploadProgress, WalIndex};
 
 const PARTITIONS: i32 = 100;
 const ME: BrokerId = BrokerId::new(1);

@@ -7,7 +7,6 @@ use std::hint::black_box;
 
 use bytes::Bytes;
 use sakia_benches::{Per, time};
-use sakia_engine::replication::fetch_table::{FetchRow, FetchTable};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::codec::Reader;
 use sakia_protocol::fetch_response::{FetchResponseStart, FetchResponseWriter, FetchedPartition};
@@ -17,6 +16,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta, PartitionIndex, Part
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::wal_tag::{Change, FetchPlace, ReplyMode, RowState, WalRequest, WalResponse, Wants};
+use sakia_replication::fetch_table::{FetchRow, FetchTable};
 
 const PARTITIONS: i32 = 1000;
 const TOPIC: Uuid = Uuid::from_bytes([7; 16]);

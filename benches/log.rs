@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use sakia_benches::{Per, of, print};
-use sakia_engine::log::segment::FileKind;
-use sakia_engine::log::{Log, LogSettings, Opening};
 use sakia_io::{Arena, ShardSpec, Spawner, Threads, fs};
+use sakia_log::segment::FileKind;
+use sakia_log::{Log, LogSettings, Opening};
 use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord};
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey, Uuid};
 

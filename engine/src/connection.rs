@@ -21,26 +21,41 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_io::sync::queue::Queue;
+use sakia_io::sync::select::{Either, either};
+use sakia_io::sync::semaphore::{Held, Room};
 use sakia_io::{Class, Elapsed, Moment, Signal, Stream, give_way, now, sleep_until, spawn, timeout};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::Reader;
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader};
+use sakia_replication::fetch_table::FetchTable;
 
 use crate::counters::replicas::Waits;
-use crate::limits::{
-    COLD_SEND_STEP_BYTES, LAST_ANSWERS_WAIT, REQUESTS_IN_FLIGHT_BYTES_MAX, REQUESTS_IN_FLIGHT_MAX, SEND_STALL_MAX,
-    SEND_STEP_BYTES,
-};
-use crate::queue::Queue;
-use crate::replication::fetch_table::FetchTable;
 use crate::right_of_way::RightOfWay;
-use crate::room::{Held, Room};
-use crate::select::{Either, either};
-
 use frames::Frames;
 pub(crate) use frames::make_room;
 pub use lines::LineLimit;
+
+/// A client that does not take one such step for this long is closed when others wait for the room it holds. Without
+/// others it has `connections.max.idle.ms`, as in Kafka: a consumer may be busy with what it has.
+const SEND_STALL_MAX: Duration = Duration::from_secs(30);
+
+/// The same for old records. The shard does nothing else while the kernel copies them, so new records wait this long at each of their hops.
+const COLD_SEND_STEP_BYTES: usize = 64 << 10;
+
+/// Bytes of an answer to a consumer that are handed to its socket at once.
+const SEND_STEP_BYTES: usize = 256 << 10;
+
+/// How long answers under way may take once a peer has sent something we refuse. Then the connection is closed without
+/// them: a waiting fetch must not keep it.
+const LAST_ANSWERS_WAIT: Duration = Duration::from_millis(500);
+
+/// Bytes of these requests; a larger one is started alone. At it: the next one waits, and nothing behind it is read.
+const REQUESTS_IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
+
+/// Requests of one connection that are started and not answered. At the bound reading pauses (back-pressure by TCP).
+const REQUESTS_IN_FLIGHT_MAX: usize = 32;
 
 /// A boxed future of this shard.
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;

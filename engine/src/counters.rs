@@ -6,20 +6,18 @@ pub mod page;
 pub mod replicas;
 pub mod requests;
 pub mod sockets;
-pub mod tier;
-pub mod tier_work;
 
 use std::sync::Arc;
 
 use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, Registry, Unit};
 
+use crate::tiered_storage::metrics::{ClientFamilies, TierGauges};
+use crate::tiered_storage::task_metrics::TierWork;
 use bill::BillCounters;
 use copies::CopyCounters;
 use replicas::{GroupGauges, ReplicaCounters, WaitingGauges};
 use requests::RequestFamilies;
 use sockets::SocketCounters;
-use tier::{ClientFamilies, TierGauges};
-use tier_work::TierWork;
 
 /// Topics with series of their own; the rest is counted together.
 const TOPIC_SERIES_MAX: usize = 10_000;
@@ -32,7 +30,7 @@ const OBJECT_MICROS: &[u64] = &[
     10_000_000, 60_000_000,
 ];
 
-const fn per_topic(name: &'static str, help: &'static str) -> Description {
+pub(crate) const fn per_topic(name: &'static str, help: &'static str) -> Description {
     Description::new(name, help).labels(&["topic"]).series_max(TOPIC_SERIES_MAX)
 }
 

@@ -4,30 +4,19 @@
 //! its `shard` → `replication` (high watermark) → the answer. ARCHITECTURE.md draws it.
 
 pub mod api;
-pub mod combiner;
-pub mod confirming;
+pub mod cluster;
 pub mod connection;
 pub mod control;
+pub mod coordinators;
 pub mod counters;
-mod fetcher;
-pub mod groups;
-pub mod http;
-pub mod limits;
-pub mod log;
 pub mod messages;
-pub mod outbox;
+pub mod partition;
 pub mod placement;
-pub mod process;
-pub mod queue;
-mod recency;
-pub mod replication;
+pub mod remote_wal;
+pub mod replica_fetcher;
+pub mod replica_manager;
 pub mod right_of_way;
-pub mod room;
 pub mod rpc;
-pub mod select;
+pub mod server;
 pub mod settings;
-pub mod shard;
-pub mod tier;
-mod told;
-pub mod waiters;
-pub mod wake;
+pub mod tiered_storage;

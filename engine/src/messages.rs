@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_controller::command::NewRun;
-use sakia_controller::image::Run;
-use sakia_controller::{Event, Image};
 use sakia_io::{Lease, Reply, Sender, Signal};
+use sakia_metadata::image::Run;
+use sakia_metadata::{Event, Image};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
@@ -22,6 +22,8 @@ use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, PartitionKey, Uuid,
 };
+
+use crate::placement::ShardId;
 pub use sakia_protocol::produce_view::Acks;
 use sakia_remote::continuation::PlacedSlice;
 use sakia_remote::history::Continued;
@@ -32,30 +34,15 @@ use sakia_remote::stream_checkpoint::LogState;
 use sakia_remote::wal_tag::{FetchPlace, Wants};
 use sakia_remote::{ObjectKey, ObjectReference, ReferencedObject};
 
-use crate::fetcher::Place;
-use crate::groups::{GroupAnswer, GroupRequest};
-use crate::limits::REFUSAL_SENTENCE_BYTES_MAX;
-use crate::log::AtLeastOne;
-use crate::replication::read_ahead::Through;
-use crate::replication::{GetFailure, IndexedSlice, IsrProposal};
+use crate::replica_fetcher::Place;
+use sakia_coordinator::{GroupAnswer, GroupRequest};
+use sakia_log::AtLeastOne;
+use sakia_replication::read_ahead::Through;
+use sakia_replication::{GetFailure, IndexedSlice, IsrProposal};
 
-/// Number of a shard in its broker.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct ShardId(usize);
-
-impl ShardId {
-    /// The shard with this number.
-    #[must_use]
-    pub fn new(index: usize) -> Self {
-        Self(index)
-    }
-
-    /// Its number.
-    #[must_use]
-    pub fn index(self) -> usize {
-        self.0
-    }
-}
+/// Bytes of the sentence in a refusal. A longer one is cut: sentences repeat names that clients gave, and with the longest
+/// of those the answer could not be written any more.
+const REFUSAL_SENTENCE_BYTES_MAX: usize = 1024;
 
 /// Where the threads of one broker are reached.
 #[derive(Clone)]

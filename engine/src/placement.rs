@@ -4,7 +4,8 @@
 
 use sakia_protocol::ids::{BrokerId, PartitionKey};
 
-use crate::messages::ShardId;
+/// Messages taken from a mailbox before other tasks of the shard run.
+pub const MESSAGES_PER_TURN: usize = 256;
 
 /// The map from partitions to shards of one broker.
 #[derive(Clone, Copy, Debug)]
@@ -32,5 +33,23 @@ impl Placement {
     #[must_use]
     pub fn fetcher(&self, leader: BrokerId) -> ShardId {
         ShardId::new(usize::try_from(leader.get()).expect("broker ids are not negative") % self.shards)
+    }
+}
+
+/// Number of a shard in its broker.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct ShardId(usize);
+
+impl ShardId {
+    /// The shard with this number.
+    #[must_use]
+    pub fn new(index: usize) -> Self {
+        Self(index)
+    }
+
+    /// Its number.
+    #[must_use]
+    pub fn index(self) -> usize {
+        self.0
     }
 }

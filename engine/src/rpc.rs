@@ -27,6 +27,9 @@ use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, decode_response_header
 
 use link::Link;
 
+/// Longest answer that a broker takes from a peer.
+pub const PEER_ANSWER_BYTES_MAX: usize = 128 << 20;
+
 /// Requests of one peer that are sent and not answered. At the bound further ones wait, within their limits.
 pub const IN_FLIGHT_MAX: usize = 64;
 

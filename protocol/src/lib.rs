@@ -12,11 +12,13 @@
 pub mod api;
 pub mod batch;
 pub mod codec;
+pub mod epoch_cache;
 pub mod fetch_response;
 pub mod fetch_view;
 pub mod header;
 pub mod ids;
 pub mod list_offsets;
 pub mod messages;
+pub mod planted;
 pub mod produce_view;
 pub mod topic_ref;

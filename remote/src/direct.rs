@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use sakia_io::planted::{Planted, is_planted};
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
+use sakia_protocol::planted::{Planted, is_planted};
 
 use crate::get::SliceBytes;
 

@@ -23,9 +23,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::planted::{Planted, is_planted};
 use sakia_protocol::batch::{Compression, crc};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::planted::{Planted, is_planted};
 use smallvec::{SmallVec, smallvec};
 
 use crate::batches;

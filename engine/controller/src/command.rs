@@ -11,13 +11,12 @@
 
 use std::collections::BTreeMap;
 
+use sakia_metadata::image::{ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck};
+use sakia_metadata::wire::{Cursor, Wire, WireError, malformed, wire_choice, wire_kinds, wire_struct};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, PartitionKey, TopicId,
     Uuid,
 };
-
-use crate::image::{ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck};
-use crate::wire::{Cursor, Wire, WireError, malformed, wire_choice, wire_kinds, wire_struct};
 
 const MAGIC: u8 = 1;
 

@@ -18,13 +18,13 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{BasicNode, Config, Raft, SnapshotPolicy};
 use sakia_io::{Class, Signal, Task, fs, now, sleep, spawn, timeout, wall_clock_ms};
+use sakia_metadata::event::Event;
+use sakia_metadata::image::{BrokerImage, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
 use crate::command::{ActivateController, Command, FenceBroker, Proposal, RegisterBroker};
 use crate::error::CommandError;
-use crate::event::Event;
 use crate::folders::FolderBook;
-use crate::image::{BrokerImage, Image};
 use crate::limits::FENCES_AT_ONCE;
 use crate::network::Network;
 use crate::node_types::{Commits, Committed, ControllerConfig, OpenError, ProposeError, UnderWay};

@@ -10,10 +10,11 @@
 
 use std::collections::BTreeMap;
 
-use sakia_io::planted::{Planted, is_planted};
+use sakia_metadata::image::{
+    BrokerImage, Image, IsrMember, LeaderRecovery, PartitionImage, Run, Standing, TopicImage, WalAck,
+};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
-
-use crate::image::{BrokerImage, Image, IsrMember, LeaderRecovery, PartitionImage, Run, Standing, TopicImage, WalAck};
+use sakia_protocol::planted::{Planted, is_planted};
 
 const MIN_INSYNC: &str = "min.insync.replicas";
 const UNCLEAN: &str = "unclean.leader.election.enable";

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
+use sakia_metadata::event::Event;
 use sakia_protocol::ids::{BrokerId, ControllerEpoch, MetadataIndex};
 
 use crate::error::CommandError;
-use crate::event::Event;
 use crate::limits::{ENTRIES_KEPT, ENTRIES_PER_SNAPSHOT};
 use crate::store::OpenLogError;
 

@@ -9,10 +9,10 @@
 
 use std::collections::BTreeMap;
 
+use sakia_metadata::image::{BrokerImage, Image};
 use sakia_protocol::ids::{BrokerId, TopicId};
 
 use crate::error::CommandError;
-use crate::image::{BrokerImage, Image};
 
 /// Chooses replicas for the requested partitions, preferring active brokers.
 ///
@@ -105,9 +105,9 @@ mod tests {
     use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
 
     use super::*;
-    use crate::event::BrokerRegistered;
-    use crate::image::{FeatureRange, Standing};
-    use crate::read_replica::READ_REPLICA_FEATURE;
+    use sakia_metadata::event::BrokerRegistered;
+    use sakia_metadata::image::{FeatureRange, Standing};
+    use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
 
     fn image(racks: &[Option<&str>]) -> Image {
         let mut image = Image::default();

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
+use sakia_metadata::event::Event;
 use sakia_protocol::ids::MetadataIndex;
 
-use crate::event::Event;
 use crate::limits::RECENT_EVENTS_MAX;
 
 /// A bounded queue of events. The events of one log entry are added and evicted together.
@@ -51,7 +51,7 @@ mod tests {
     use sakia_protocol::ids::{BrokerId, PartitionIndex};
 
     use super::*;
-    use crate::event::MetadataPartitionAssigned;
+    use sakia_metadata::event::MetadataPartitionAssigned;
 
     fn some(count: usize) -> Vec<Event> {
         let event = MetadataPartitionAssigned { broker: BrokerId::new(1), partition: PartitionIndex::new(0) };

@@ -12,11 +12,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sakia_metadata::image::{BrokerImage, Image, PartitionImage, Standing};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
 
 use crate::command::{Command, ControlledShutdown, FenceBroker, UnfenceBroker};
 use crate::error::CommandError;
-use crate::image::{BrokerImage, Image, PartitionImage, Standing};
 
 /// A periodic heartbeat from a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -217,7 +217,7 @@ mod tests {
     use sakia_protocol::ids::Uuid;
 
     use super::*;
-    use crate::event::BrokerRegistered;
+    use sakia_metadata::event::BrokerRegistered;
 
     const TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -11,11 +11,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use sakia_io::fs;
+use sakia_metadata::image::Image;
+use sakia_metadata::wire::{Cursor, Wire, WireError, malformed};
 
-use crate::image::Image;
 use crate::limits::SNAPSHOTS_KEPT;
 use crate::raft_types::LogId;
-use crate::wire::{Cursor, Wire, WireError, malformed};
 
 const MAGIC: [u8; 4] = *b"SKSN";
 const FORMAT: u16 = 1;

@@ -17,18 +17,18 @@ use futures_core::Stream;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend};
 use sakia_io::wall_clock_ms;
+use sakia_metadata::event::Event;
+use sakia_metadata::image::Image;
 use sakia_protocol::ids::MetadataIndex;
 
 use crate::apply::{Decision, decide_proposal};
 use crate::command::Proposal;
 use crate::election::is_unclean;
 use crate::error::CommandError;
-use crate::event::Event;
-use crate::image::Image;
 use crate::raft_types::{Entry, LogId, Membership, Outcome, ProposalBytes, Quorum, Term};
 use crate::recent::RecentEvents;
-use crate::snapshot::{self, Meta};
-use crate::watch;
+use crate::snapshot::Meta;
+use crate::{snapshot, watch};
 
 /// The state after the last applied entry.
 struct Machine {

@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_controller::command::{CreateTopic, DeleteTopic, RegisterBroker};
-use sakia_controller::image::{Configs, Image, Standing};
 use sakia_controller::{CommandError, Controller, ControllerConfig, Heartbeat, NoPeers, OpenError, ProposeError, Wish};
 use sakia_io::sim::{Crash, Failing, Machine, World, run_seeds};
 use sakia_io::{Class, ShardSpec, Spawner, Threads, now, sleep, spawn};
+use sakia_metadata::image::{Configs, Image, Standing};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, TopicId, Uuid};
 
 const MINUTE: Duration = Duration::from_secs(60);

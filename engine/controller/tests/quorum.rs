@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sakia_controller::command::{CreateTopic, RegisterBroker, UnfenceBroker};
-use sakia_controller::image::Configs;
 use sakia_controller::{
-    Controller, ControllerConfig, Event, OpenError, PeerAnswer, PeerError, PeerMessage, Peers, ProposeError,
+    Controller, ControllerConfig, OpenError, PeerAnswer, PeerError, PeerMessage, Peers, ProposeError,
 };
 use sakia_io::sim::{Client, Crash, Machine, World, run_seeds};
 use sakia_io::{Class, Listener, Stream, fs, sleep, spawn, timeout};
+use sakia_metadata::Event;
+use sakia_metadata::image::Configs;
 use sakia_protocol::ids::{BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
 const SECOND: Duration = Duration::from_secs(1);

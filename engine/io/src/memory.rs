@@ -361,7 +361,7 @@ impl ChunkWriter {
 #[cfg(feature = "planted")]
 impl Drop for ChunkWriter {
     fn drop(&mut self) {
-        if crate::planted::is_planted(crate::planted::Planted::ChunkReused) && self.is_shared() {
+        if sakia_protocol::planted::is_planted(sakia_protocol::planted::Planted::ChunkReused) && self.is_shared() {
             let target = self.chunk.memory.at(&(0..self.filled()));
             // Safety: none, this is the mistake. In bounds; the simulator runs on one thread, so nobody reads meanwhile.
             unsafe { std::ptr::write_bytes(target, 0x5a, self.filled()) };

@@ -16,9 +16,11 @@ use sakia_remote::tier::TIER_METADATA_TOPIC;
 use super::metadata::INTERNAL_TOPICS;
 use super::{decode, partition_meant, respond, topic_meant};
 use crate::connection::{Request, Response};
-use crate::limits::DELETE_RECORDS_MAX;
 use crate::messages::{Refusal, ShardMessage};
-use crate::shard::Shard;
+use crate::replica_manager::ReplicaManager;
+
+/// How long a client may wait until every live replica has moved its log's start, whatever it asks for.
+const DELETE_RECORDS_MAX: Duration = Duration::from_mins(5);
 
 /// Kafka's word for everything that is committed.
 const HIGH_WATERMARK: i64 = -1;
@@ -26,7 +28,7 @@ const HIGH_WATERMARK: i64 = -1;
 /// A deletion that has begun, or why it cannot.
 type Deleting = Result<Answer<Result<Offset, Refusal>>, ErrorCode>;
 
-pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: DeleteRecordsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -65,7 +67,7 @@ pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
     respond(&request, &DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() })
 }
 
-fn find(shard: &Shard, topic: &str, partition: i32) -> Result<PartitionKey, ErrorCode> {
+fn find(shard: &ReplicaManager, topic: &str, partition: i32) -> Result<PartitionKey, ErrorCode> {
     if INTERNAL_TOPICS.contains(&topic) || topic == TIER_METADATA_TOPIC {
         return Err(ErrorCode::InvalidTopicException);
     }
@@ -74,7 +76,7 @@ fn find(shard: &Shard, topic: &str, partition: i32) -> Result<PartitionKey, Erro
 }
 
 /// Has the owner shard begin with one partition.
-async fn begin(shard: &Rc<Shard>, key: PartitionKey, offset: i64, limit: Duration) -> Deleting {
+async fn begin(shard: &Rc<ReplicaManager>, key: PartitionKey, offset: i64, limit: Duration) -> Deleting {
     let before = match offset {
         HIGH_WATERMARK => None,
         offset => Some(Offset::from_wire(offset).ok_or(ErrorCode::OffsetOutOfRange)?),

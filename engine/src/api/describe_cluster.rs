@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use sakia_controller::image::Standing;
+use sakia_metadata::image::Standing;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
@@ -10,13 +10,13 @@ use sakia_protocol::messages::describe_cluster::{
 
 use super::{decode, metadata, respond};
 use crate::connection::{Request, Response};
-use crate::shard::Shard;
+use crate::replica_manager::ReplicaManager;
 
 const OPERATIONS_UNKNOWN: i32 = i32::MIN;
 /// Kafka's endpoint types: 1 brokers, 2 controllers.
 const ENDPOINT_BROKERS: i8 = 1;
 
-pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: DescribeClusterRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,

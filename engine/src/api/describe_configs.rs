@@ -10,8 +10,8 @@ use sakia_protocol::messages::describe_configs::{
 
 use super::{decode, each_once, respond};
 use crate::connection::{Request, Response};
+use crate::replica_manager::ReplicaManager;
 use crate::settings::{BROKER, Kind, Setting, TOPIC, find};
-use crate::shard::Shard;
 
 // Kafka's resource types, sources and value types.
 const RESOURCE_TOPIC: i8 = 2;
@@ -20,7 +20,7 @@ const SOURCE_TOPIC: i8 = 1;
 const SOURCE_STATIC_BROKER: i8 = 4;
 const SOURCE_DEFAULT: i8 = 5;
 
-pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: DescribeConfigsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -30,7 +30,7 @@ pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
     respond(&request, &DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() })
 }
 
-fn describe(shard: &Shard, resource: DescribeConfigsResource) -> DescribeConfigsResult {
+fn describe(shard: &ReplicaManager, resource: DescribeConfigsResource) -> DescribeConfigsResult {
     let rows = match resource.resource_type {
         RESOURCE_TOPIC => topic_rows(shard, &resource),
         RESOURCE_BROKER => broker_rows(shard, &resource),
@@ -51,7 +51,7 @@ fn describe(shard: &Shard, resource: DescribeConfigsResource) -> DescribeConfigs
 
 type Rows = Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, String)>;
 
-fn topic_rows(shard: &Shard, resource: &DescribeConfigsResource) -> Rows {
+fn topic_rows(shard: &ReplicaManager, resource: &DescribeConfigsResource) -> Rows {
     let name = &resource.resource_name;
     let topic = shard.with_image(|image| image.topic_named(name).cloned());
     let topic = topic.ok_or_else(|| (ErrorCode::UnknownTopicOrPartition, format!("no topic is named {name}")))?;
@@ -74,7 +74,7 @@ fn topic_rows(shard: &Shard, resource: &DescribeConfigsResource) -> Rows {
     Ok(used.chain(unused).collect())
 }
 
-fn broker_rows(shard: &Shard, resource: &DescribeConfigsResource) -> Rows {
+fn broker_rows(shard: &ReplicaManager, resource: &DescribeConfigsResource) -> Rows {
     let me = shard.settings.node_id.to_string();
     if !resource.resource_name.is_empty() && resource.resource_name != me {
         let message = format!("broker {} is another broker; ask it itself", resource.resource_name);

@@ -11,10 +11,11 @@ use sakia_protocol::messages::describe_log_dirs::{
 
 use super::{decode, respond};
 use crate::connection::{Request, Response};
-use crate::messages::{LogSize, ShardId, ShardMessage};
-use crate::shard::Shard;
+use crate::messages::{LogSize, ShardMessage};
+use crate::placement::ShardId;
+use crate::replica_manager::ReplicaManager;
 
-pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: DescribeLogDirsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -57,7 +58,7 @@ fn by_name(topics: Vec<DescribableLogDirTopic>) -> Wanted {
 }
 
 /// Of all shards. One that has ended says nothing.
-async fn sizes(shard: &Rc<Shard>) -> Vec<LogSize> {
+async fn sizes(shard: &Rc<ReplicaManager>) -> Vec<LogSize> {
     let mut answers = Vec::new();
     for number in 0..shard.addresses.shards.len() {
         let (reply, answer) = oneshot();

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use sakia_controller::Image;
-use sakia_controller::image::{PartitionImage, TopicImage};
+use sakia_metadata::Image;
+use sakia_metadata::image::{PartitionImage, TopicImage};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_topic_partitions::{
@@ -17,10 +17,12 @@ use sakia_protocol::messages::describe_topic_partitions::{
 use super::metadata::{INTERNAL_TOPICS, is_alive, live_leader};
 use super::{decode, respond};
 use crate::connection::{Request, Response};
-use crate::limits::PARTITIONS_PER_PAGE_MAX;
-use crate::shard::Shard;
+use crate::replica_manager::ReplicaManager;
 
-pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+/// Partitions in one answer that describes topics (Kafka's default). The rest comes with the next ones.
+const PARTITIONS_PER_PAGE_MAX: usize = 2000;
+
+pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: DescribeTopicPartitionsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -106,8 +108,8 @@ fn describe(image: &Image, partition: &PartitionImage, index: i32) -> DescribeTo
 mod tests {
     use std::sync::Arc;
 
-    use sakia_controller::event::TopicCreated;
-    use sakia_controller::image::{Configs, LeaderRecovery};
+    use sakia_metadata::event::TopicCreated;
+    use sakia_metadata::image::{Configs, LeaderRecovery};
     use sakia_protocol::ids::{LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, Uuid};
     use sakia_protocol::messages::describe_topic_partitions::TopicRequest;
 
@@ -127,7 +129,7 @@ mod tests {
                 recovery: LeaderRecovery::Recovered,
                 emptied: Vec::new(),
                 runs: Vec::new(),
-                wal_ack: sakia_controller::image::WalAck::Replica,
+                wal_ack: sakia_metadata::image::WalAck::Replica,
                 log_start: Offset::ZERO,
             };
             let topic = TopicImage {

@@ -12,7 +12,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sakia_io::sync::semaphore::Held;
 use sakia_io::{Answer, Elapsed, Moment, Reply, Signal, now, oneshot, timeout};
+use sakia_log::AtLeastOne;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::{
     CurrentLeader, DivergingEpoch, FetchResponseStart, FetchResponseWriter, FetchedPartition, NodeEndpoint,
@@ -24,11 +26,28 @@ use sakia_protocol::topic_ref::TopicRef;
 use super::{name_and_id, partition_meant, replica_fetch, topic_meant};
 use crate::connection::{Heat, LocalFuture, Request, Response};
 use crate::counters::replicas::Waits;
-use crate::limits::{FETCH_BYTES_MAX, FETCH_SHARE_MIN, FETCH_WAIT_MAX};
-use crate::log::AtLeastOne;
-use crate::messages::{ConsumerReader, FetchOrder, PartitionRead, ReadResult, Reader, ShardId, ShardMessage, Waiting};
-use crate::room::Held;
-use crate::shard::Shard;
+use crate::messages::{ConsumerReader, FetchOrder, PartitionRead, ReadResult, Reader, ShardMessage, Waiting};
+use crate::placement::ShardId;
+use crate::replica_manager::ReplicaManager;
+
+/// Longest wait of a consumer's fetch, whatever it asks for.
+const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
+
+/// Of a shard's part of `CONSUMER_ANSWER_BYTES`, the least: brokers with many shards hold somewhat more.
+pub const CONSUMER_ANSWER_BYTES_PER_SHARD_MIN: usize = 32 << 20;
+
+/// A fetch that gets less than it asked for gets at least this much, or waits.
+const FETCH_SHARE_MIN: usize = 256 << 10;
+const _: () = assert!(FETCH_SHARE_MIN <= CONSUMER_ANSWER_BYTES_PER_SHARD_MIN / 4);
+
+/// Record bytes, over all shards, of answers to consumers that are being read or not yet taken by their clients. Kafka has no
+/// such bound: it sends from the page cache and holds nothing. The less is left, the less a fetch gets; with nothing left it
+/// waits, no longer than the client wants to, and then gets one batch: a healthy client behind slow ones still gets on.
+/// So what is held stays below this and one batch per connection.
+pub const CONSUMER_ANSWER_BYTES: usize = 256 << 20;
+
+/// Record bytes in the answer to a consumer, whatever it asks for, and one batch (Kafka's default of `fetch.max.bytes`).
+const FETCH_BYTES_MAX: usize = 55 << 20;
 
 /// The request, taken apart.
 pub(super) struct Fetching {
@@ -50,7 +69,7 @@ pub(super) struct FetchingTopic {
     pub(super) rows: Vec<(usize, i32)>,
 }
 
-pub(super) fn start(shard: Rc<Shard>, request: Request) -> LocalFuture<Response> {
+pub(super) fn start(shard: Rc<ReplicaManager>, request: Request) -> LocalFuture<Response> {
     Box::pin(async move {
         let mut view = FetchView::new();
         if let Err(error) = view.decode(&request.frame, request.body_start, request.api_version) {
@@ -90,7 +109,7 @@ fn bounds(view: &FetchView) -> Fetching {
     }
 }
 
-fn take_apart(shard: &Shard, view: &FetchView, fetching: &mut Fetching) {
+fn take_apart(shard: &ReplicaManager, view: &FetchView, fetching: &mut Fetching) {
     let mut row = 0;
     let mut named = BTreeSet::new();
     for topic in view.topics() {
@@ -129,7 +148,12 @@ fn take_apart(shard: &Shard, view: &FetchView, fetching: &mut Fetching) {
 /// Room for what it may read is taken before each read, and given back when it waits for more: consumers that wait hold none.
 /// Once something of it is in the slow store alone, it waits for that as long as this broker says, and no more for the client's minimum
 /// (KIP-1018).
-async fn consumer(shard: Rc<Shard>, request: Request, mut fetching: Fetching, rack: Option<Arc<str>>) -> Response {
+async fn consumer(
+    shard: Rc<ReplicaManager>,
+    request: Request,
+    mut fetching: Fetching,
+    rack: Option<Arc<str>>,
+) -> Response {
     // Only reads of the slow store are charged to somebody.
     let client_id = shard.tier.as_ref().and(request.client_id.as_deref()).map(Arc::from);
     let reader =
@@ -186,7 +210,7 @@ async fn consumer(shard: Rc<Shard>, request: Request, mut fetching: Fetching, ra
 }
 
 /// Room for an answer, or none beyond the client's patience: one batch is read even then.
-async fn room(shard: &Shard, wanted: usize, deadline: Moment) -> Held {
+async fn room(shard: &ReplicaManager, wanted: usize, deadline: Moment) -> Held {
     if wanted == 0 {
         return shard.answer_room.beyond();
     }
@@ -200,7 +224,7 @@ async fn room(shard: &Shard, wanted: usize, deadline: Moment) -> Held {
 /// one batch too much (KIP-74), so only one shard is allowed to; if that one finds nothing, and what others found does not
 /// fit, the first of them is read again.
 pub(super) async fn read_all(
-    shard: &Rc<Shard>,
+    shard: &Rc<ReplicaManager>,
     fetching: &Fetching,
     reader: &Reader,
     waiter: Option<Waiting>,
@@ -247,7 +271,7 @@ fn foremost_withheld(results: &[ReadResult]) -> Option<usize> {
 
 /// Hands reads to their shard; `None` if it is gone.
 async fn hand_over(
-    shard: &Rc<Shard>,
+    shard: &Rc<ReplicaManager>,
     owner: ShardId,
     order: impl FnOnce(Reply<Vec<ReadResult>>) -> FetchOrder,
 ) -> Option<Answer<Vec<ReadResult>>> {
@@ -257,7 +281,7 @@ async fn hand_over(
 
 /// Writes the answer. Rows without a result (a shard is stopping) say NOT_LEADER_OR_FOLLOWER.
 pub(super) fn write(
-    shard: &Shard,
+    shard: &ReplicaManager,
     request: &Request,
     fetching: &Fetching,
     mut results: Vec<ReadResult>,

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use sakia_coordinator::partition_for;
 use sakia_io::oneshot;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, PartitionKey};
@@ -9,15 +10,14 @@ use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorReq
 
 use super::{decode, each_once, respond};
 use crate::connection::{Request, Response};
-use crate::groups::partition_for;
 use crate::messages::ControlMessage;
-use crate::shard::{OFFSETS_TOPIC, Shard};
+use crate::replica_manager::{OFFSETS_TOPIC, ReplicaManager};
 
 /// Kafka's key types: 0 group, 1 transaction, 2 share group.
 const KEY_GROUP: i8 = 0;
 const KEY_TRANSACTION: i8 = 1;
 
-pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: FindCoordinatorRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -41,7 +41,7 @@ pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
     respond(&request, &response)
 }
 
-async fn find(shard: &Rc<Shard>, key: String, key_type: i8) -> Coordinator {
+async fn find(shard: &Rc<ReplicaManager>, key: String, key_type: i8) -> Coordinator {
     match key_type {
         KEY_GROUP => {}
         // A code that clients try again would keep them waiting for ever.
@@ -84,7 +84,7 @@ fn refused(key: String, code: ErrorCode, why: &str) -> Coordinator {
 }
 
 /// The partition of `__consumer_offsets` that a group lives in; the topic is created if it is not there.
-pub(super) async fn offsets_partition(shard: &Rc<Shard>, group: &str) -> Option<PartitionKey> {
+pub(super) async fn offsets_partition(shard: &Rc<ReplicaManager>, group: &str) -> Option<PartitionKey> {
     let look = || {
         shard.with_image(|image| {
             let topic = image.topic_named(OFFSETS_TOPIC)?;

@@ -26,14 +26,25 @@ use sakia_protocol::messages::incremental_alter_configs::{
 
 use super::{decode, respond};
 use crate::connection::{Request, Response};
-use crate::limits::{FORWARD_MAX, FORWARD_MIN, FORWARDED_BYTES_MAX};
 use crate::messages::ControlMessage;
-use crate::shard::Shard;
+use crate::replica_manager::ReplicaManager;
+
+/// How long it may take if the client allows less: a change of the active controller passes meanwhile.
+const FORWARD_MIN: Duration = Duration::from_secs(1);
+
+/// How long a forwarded request may take, unanswered attempts to reach the controller included.
+const FORWARD_MAX: Duration = Duration::from_secs(30);
+
+/// Bytes of a request that is forwarded. A larger one closes its connection: its answer, which names and explains what was
+/// asked for, might break the connection to the controller that all of a broker's requests share (`ADMIN_ANSWER_BYTES_MAX`).
+/// So does one for more rows than a cluster has partitions: a byte may ask for a row, and each has a sentence.
+/// MirrorMaker sends every setting of all its topics at once: some 11 MB for 10,000 topics.
+const FORWARDED_BYTES_MAX: usize = 16 << 20;
 
 /// What a client is told if no controller answered.
 const TIMED_OUT: &str = "no controller answered in time";
 
-pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     if request.frame.len() > FORWARDED_BYTES_MAX {
         return Response::Close(format!("{} request is too large for the controller", request.api_key.name()));
     }

@@ -5,8 +5,10 @@
 
 use std::rc::Rc;
 
-use sakia_controller::Image;
+use sakia_coordinator::limits::GROUP_ID_BYTES_MAX;
+use sakia_coordinator::{GroupAnswer, GroupBody, GroupRequest, states_named};
 use sakia_io::{oneshot, random_bytes};
+use sakia_metadata::Image;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{PartitionIndex, PartitionKey, Uuid};
@@ -29,17 +31,15 @@ use sakia_protocol::messages::sync_group::SyncGroupRequest;
 use super::find_coordinator::offsets_partition;
 use super::{decode, each_once, respond};
 use crate::connection::{LocalFuture, Request, Response};
-use crate::groups::limits::GROUP_ID_BYTES_MAX;
-use crate::groups::{GroupAnswer, GroupBody, GroupRequest, states_named};
 use crate::messages::ShardMessage;
-use crate::shard::{OFFSETS_TOPIC, Shard};
+use crate::replica_manager::{OFFSETS_TOPIC, ReplicaManager};
 
 /// Starts a group request. Requests of one connection reach their coordinator in order.
-pub(super) async fn start(shard: Rc<Shard>, request: Request) -> LocalFuture<Response> {
+pub(super) async fn start(shard: Rc<ReplicaManager>, request: Request) -> LocalFuture<Response> {
     Box::pin(answer(shard, request))
 }
 
-async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let version = request.api_version;
     let body = match request.api_key {
         ApiKey::JoinGroup => decode::<JoinGroupRequest>(&request).map(|request| GroupBody::Join { version, request }),
@@ -71,7 +71,7 @@ async fn answer(shard: Rc<Shard>, request: Request) -> Response {
 }
 
 /// Asks the coordinator of a group.
-async fn ask(shard: &Rc<Shard>, request: &Request, body: GroupBody) -> GroupAnswer {
+async fn ask(shard: &Rc<ReplicaManager>, request: &Request, body: GroupBody) -> GroupAnswer {
     let group = body.group_id().unwrap_or_default().to_owned();
     if !is_name(&body, &group) {
         return body.refused(ErrorCode::InvalidGroupId);
@@ -88,7 +88,7 @@ fn is_name(body: &GroupBody, group: &str) -> bool {
     group.len() <= GROUP_ID_BYTES_MAX && (allows_empty || !group.is_empty())
 }
 
-async fn ask_at(shard: &Rc<Shard>, request: &Request, key: PartitionKey, body: GroupBody) -> GroupAnswer {
+async fn ask_at(shard: &Rc<ReplicaManager>, request: &Request, key: PartitionKey, body: GroupBody) -> GroupAnswer {
     let refused = body.refused(ErrorCode::CoordinatorNotAvailable);
     if shard.leader_of(&key).is_none_or(|(leader, _)| leader != shard.settings.node_id) {
         return body.refused(ErrorCode::NotCoordinator);
@@ -107,7 +107,7 @@ async fn ask_at(shard: &Rc<Shard>, request: &Request, key: PartitionKey, body: G
     request.wait_for(answer).await.unwrap_or(refused)
 }
 
-async fn commit(shard: Rc<Shard>, request: Request) -> Response {
+async fn commit(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let mut body: OffsetCommitRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -145,7 +145,7 @@ fn take_unknown(image: &Image, request: &mut OffsetCommitRequest) -> Vec<Vec<Off
     by_topic
 }
 
-async fn describe(shard: Rc<Shard>, request: Request) -> Response {
+async fn describe(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: DescribeGroupsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -160,7 +160,7 @@ async fn describe(shard: Rc<Shard>, request: Request) -> Response {
     respond(&request, &DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() })
 }
 
-async fn delete(shard: Rc<Shard>, request: Request) -> Response {
+async fn delete(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: DeleteGroupsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -175,7 +175,7 @@ async fn delete(shard: Rc<Shard>, request: Request) -> Response {
 }
 
 /// Every coordinator of this broker is asked; clients ask every broker.
-async fn list(shard: Rc<Shard>, request: Request) -> Response {
+async fn list(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: ListGroupsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -203,7 +203,7 @@ async fn list(shard: Rc<Shard>, request: Request) -> Response {
 }
 
 /// Version 8 asks for several groups; before that one group stands at the top level.
-async fn offset_fetch(shard: Rc<Shard>, request: Request) -> Response {
+async fn offset_fetch(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: OffsetFetchRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -228,7 +228,11 @@ async fn offset_fetch(shard: Rc<Shard>, request: Request) -> Response {
     respond(&request, &single(fetched))
 }
 
-async fn fetch_one(shard: &Rc<Shard>, request: &Request, group: OffsetFetchRequestGroup) -> OffsetFetchResponseGroup {
+async fn fetch_one(
+    shard: &Rc<ReplicaManager>,
+    request: &Request,
+    group: OffsetFetchRequestGroup,
+) -> OffsetFetchResponseGroup {
     let group_id = group.group_id.clone();
     match ask(shard, request, GroupBody::FetchOffsets(group)).await {
         GroupAnswer::FetchOffsets(fetched) => fetched,
@@ -263,8 +267,8 @@ fn single(group: OffsetFetchResponseGroup) -> OffsetFetchResponse {
 mod tests {
     use std::sync::Arc;
 
-    use sakia_controller::event::TopicCreated;
-    use sakia_controller::image::{Configs, LeaderRecovery, PartitionImage, TopicImage, WalAck};
+    use sakia_metadata::event::TopicCreated;
+    use sakia_metadata::image::{Configs, LeaderRecovery, PartitionImage, TopicImage, WalAck};
     use sakia_protocol::ids::{LeaderEpoch, MetadataIndex, Offset, PartitionEpoch};
     use sakia_protocol::messages::offset_commit::OffsetCommitRequestTopic;
 

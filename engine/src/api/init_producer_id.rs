@@ -9,9 +9,9 @@ use sakia_protocol::messages::init_producer_id::{InitProducerIdRequest, InitProd
 use super::{decode, respond};
 use crate::connection::{Request, Response};
 use crate::messages::ControlMessage;
-use crate::shard::Shard;
+use crate::replica_manager::ReplicaManager;
 
-pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: InitProducerIdRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -32,7 +32,7 @@ fn refused(code: ErrorCode) -> InitProducerIdResponse {
     InitProducerIdResponse { error_code: code.code(), producer_id: -1, producer_epoch: -1, ..Default::default() }
 }
 
-async fn producer_id(shard: &Rc<Shard>) -> Result<i64, ErrorCode> {
+async fn producer_id(shard: &Rc<ReplicaManager>) -> Result<i64, ErrorCode> {
     let (reply, answer) = oneshot();
     let unavailable = ErrorCode::CoordinatorNotAvailable;
     shard.addresses.control.send(ControlMessage::ProducerId { reply }).await.map_err(|_| unavailable)?;

@@ -16,9 +16,12 @@ use sakia_protocol::messages::list_offsets::{
 
 use super::{decode, respond};
 use crate::connection::{Request, Response};
-use crate::limits::OFFSETS_ASKED_MAX;
 use crate::messages::{LogAnswer, Question, TierSearch};
-use crate::shard::Shard;
+use crate::replica_manager::ReplicaManager;
+
+/// Partitions of one topic in a ListOffsets request that are asked at once. At the bound the next one waits for the first: a request may name
+/// millions, and each is a task.
+const OFFSETS_ASKED_MAX: usize = 1000;
 
 /// Smallest special timestamp that a version knows.
 fn smallest_special(version: i16) -> i64 {
@@ -31,7 +34,7 @@ fn smallest_special(version: i16) -> i64 {
     }
 }
 
-pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: ListOffsetsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -98,7 +101,7 @@ struct Asked {
 }
 
 async fn row(
-    shard: Rc<Shard>,
+    shard: Rc<ReplicaManager>,
     key: Result<PartitionKey, ErrorCode>,
     wanted: ListOffsetsPartition,
     asked: Asked,

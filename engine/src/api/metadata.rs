@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use sakia_controller::Image;
-use sakia_controller::image::{PartitionImage, Standing, TopicImage};
 use sakia_io::oneshot;
+use sakia_metadata::Image;
+use sakia_metadata::image::{PartitionImage, Standing, TopicImage};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::messages::metadata::{
@@ -19,8 +19,8 @@ use sakia_protocol::messages::metadata::{
 use super::{decode, each_once, respond};
 use crate::connection::{Request, Response};
 use crate::messages::ControlMessage;
-use crate::replication::copies::is_copied;
-use crate::shard::{OFFSETS_TOPIC, Shard, WAL_METADATA_TOPIC};
+use crate::partition::read_replica::is_copied;
+use crate::replica_manager::{OFFSETS_TOPIC, ReplicaManager, WAL_METADATA_TOPIC};
 
 /// "Not asked for" in the fields of authorized operations.
 const OPERATIONS_UNKNOWN: i32 = i32::MIN;
@@ -28,7 +28,7 @@ const OPERATIONS_UNKNOWN: i32 = i32::MIN;
 /// Topics that are the broker's own. Clients see them marked and may not write to them.
 pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, WAL_METADATA_TOPIC];
 
-pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: MetadataRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -70,7 +70,7 @@ fn wanted(topics: Option<Vec<MetadataRequestTopic>>, version: i16) -> Wanted {
 }
 
 /// Asks the controller for topics that are named and do not exist; gives the error of each that could not be made.
-async fn create_missing(shard: &Rc<Shard>, topics: &[MetadataRequestTopic]) -> BTreeMap<String, ErrorCode> {
+async fn create_missing(shard: &Rc<ReplicaManager>, topics: &[MetadataRequestTopic]) -> BTreeMap<String, ErrorCode> {
     if !shard.settings.auto_create {
         return BTreeMap::new();
     }
@@ -90,7 +90,7 @@ async fn create_missing(shard: &Rc<Shard>, topics: &[MetadataRequestTopic]) -> B
 }
 
 fn look_up(
-    shard: &Shard,
+    shard: &ReplicaManager,
     image: &Image,
     wanted: &MetadataRequestTopic,
     created: &BTreeMap<String, ErrorCode>,
@@ -118,7 +118,7 @@ fn missing(name: Option<String>, topic_id: Uuid, error: ErrorCode) -> MetadataRe
     }
 }
 
-fn describe(shard: &Shard, image: &Image, topic: &TopicImage) -> MetadataResponseTopic {
+fn describe(shard: &ReplicaManager, image: &Image, topic: &TopicImage) -> MetadataResponseTopic {
     let mut copying: Vec<i32> = image.read_replicas().map(BrokerId::get).collect();
     if !copying.is_empty() && !is_copied(topic, &shard.topic_settings(topic)) {
         copying.clear();
@@ -177,7 +177,7 @@ fn brokers(image: &Image) -> Vec<MetadataResponseBroker> {
 }
 
 /// Clients send admin requests to "the controller": a live broker, which forwards them, as in KRaft.
-pub(super) fn controller(shard: &Shard, image: &Image) -> i32 {
+pub(super) fn controller(shard: &ReplicaManager, image: &Image) -> i32 {
     let me = shard.settings.node_id;
     let live = |id: &BrokerId| image.brokers.get(id).is_some_and(|b| b.standing == Standing::Active);
     let chosen = if live(&me) { Some(me) } else { image.brokers.keys().copied().find(|id| live(id)) };

@@ -12,7 +12,7 @@ mod describe_configs;
 mod describe_log_dirs;
 mod describe_topic_partitions;
 mod errors;
-mod fetch;
+pub(crate) mod fetch;
 mod find_coordinator;
 mod forward;
 mod groups;
@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_controller::image::TopicImage;
+use sakia_metadata::image::TopicImage;
 use sakia_metrics::Gauge;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
@@ -41,8 +41,7 @@ use crate::connection::{Answered, Dispatch, LocalFuture, Request, Response};
 use crate::counters::replicas::Waits;
 use crate::counters::requests::RequestCounters;
 use crate::messages::FORWARDED;
-use crate::shard::Shard;
-
+use crate::replica_manager::ReplicaManager;
 use errors::Errors;
 
 /// Requests of the client listener with the versions we serve. Source: kafka-apis (docs/SOURCES.md).
@@ -82,7 +81,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
 
 /// The API of a broker's client listener, on one shard.
 pub struct BrokerApi {
-    shard: Rc<Shard>,
+    shard: Rc<ReplicaManager>,
     /// In the order of `SUPPORTED`; last whatever else was asked. Handles are kept: counting takes no lock.
     counters: Vec<RequestCounters>,
     /// Fetches once more: those of consumers, and those of replicas.
@@ -94,7 +93,7 @@ pub struct BrokerApi {
 impl BrokerApi {
     /// The API over a shard.
     #[must_use]
-    pub fn new(shard: Rc<Shard>) -> Rc<Self> {
+    pub fn new(shard: Rc<ReplicaManager>) -> Rc<Self> {
         let names = SUPPORTED.iter().map(|(key, ..)| key.name()).chain(["other"]);
         let counters = names.map(|name| shard.counters.requests.of(name)).collect();
         let fetches = ["FetchConsumer", "FetchFollower"].map(|name| shard.counters.requests.of(name));
@@ -127,7 +126,7 @@ impl Dispatch for BrokerApi {
     }
 }
 
-async fn start(shard: Rc<Shard>, request: Request) -> LocalFuture<Response> {
+async fn start(shard: Rc<ReplicaManager>, request: Request) -> LocalFuture<Response> {
     let key = request.api_key;
     if key == ApiKey::ApiVersions {
         return ready(api_versions::answer(&request));
@@ -188,7 +187,7 @@ fn each_once<T, K: Ord>(mut items: Vec<T>, name: impl Fn(&T) -> K) -> Vec<T> {
 }
 
 /// The topic that a request means.
-fn topic_meant(shard: &Shard, topic: TopicRef<'_>) -> Result<Arc<TopicImage>, ErrorCode> {
+fn topic_meant(shard: &ReplicaManager, topic: TopicRef<'_>) -> Result<Arc<TopicImage>, ErrorCode> {
     shard.with_image(|image| match topic {
         TopicRef::Name(name) => image.topic_named(name).cloned().ok_or(ErrorCode::UnknownTopicOrPartition),
         TopicRef::Id(id) => image.topic(&id).cloned().ok_or(ErrorCode::UnknownTopicId),

@@ -12,9 +12,9 @@ use sakia_protocol::messages::offset_for_leader_epoch::{
 use super::{decode, respond};
 use crate::connection::{Request, Response};
 use crate::messages::{LogAnswer, Question};
-use crate::shard::Shard;
+use crate::replica_manager::ReplicaManager;
 
-pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
+pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let body: OffsetForLeaderEpochRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -37,7 +37,7 @@ pub(super) async fn answer(shard: Rc<Shard>, request: Request) -> Response {
     respond(&request, &response)
 }
 
-async fn row(shard: &Rc<Shard>, key: PartitionKey, wanted: &OffsetForLeaderPartition) -> EpochEndOffset {
+async fn row(shard: &Rc<ReplicaManager>, key: PartitionKey, wanted: &OffsetForLeaderPartition) -> EpochEndOffset {
     let Some(epoch) = LeaderEpoch::from_wire(wanted.leader_epoch) else {
         return end(wanted, ErrorCode::None, None);
     };

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_controller::image::{TopicImage, WalAck};
 use sakia_io::{Answer, Moment, now, oneshot, sleep, wall_clock_ms};
+use sakia_metadata::image::{TopicImage, WalAck};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchError, CheckLimits, CheckedBatch, NullKeys, RawBatch, TimestampRule, TimestampType};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionKey};
@@ -28,10 +28,19 @@ use sakia_protocol::topic_ref::TopicRef;
 use super::metadata::INTERNAL_TOPICS;
 use super::{name_and_id, note_trailing, partition_meant, ready, respond, topic_meant};
 use crate::connection::{LocalFuture, Request, Response};
-use crate::limits::{CHECK_TIME_LONG, CHECK_TIME_MAX, DECOMPRESSED_BYTES_MAX};
-use crate::messages::{Acks, ProduceBatch, ProduceOrder, ProduceResult, Produced, Refusal, ShardId, ShardMessage};
+use crate::messages::{Acks, ProduceBatch, ProduceOrder, ProduceResult, Produced, Refusal, ShardMessage};
+use crate::partition::leader::DECOMPRESSED_BYTES_MAX;
+use crate::placement::ShardId;
+use crate::replica_manager::ReplicaManager;
 use crate::settings::TopicSettings;
-use crate::shard::Shard;
+
+/// A stretch this long comes from a batch that is far from usual (a megabyte of many small records takes about 5 ms). Its
+/// request then rests as long as it ran, one such request of a shard after another: together they get half of the shard.
+const CHECK_TIME_LONG: Duration = Duration::from_millis(20);
+const _: () = assert!(CHECK_TIME_MAX.as_millis() < CHECK_TIME_LONG.as_millis());
+
+/// Time that the checks of one produce request take at a stretch; other tasks of the shard run after it.
+const CHECK_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// One row of the answer.
 struct Row {
@@ -49,7 +58,7 @@ struct Answering {
 }
 
 /// Hands the batches to their shards; gives the future of the answer.
-pub(super) async fn start(shard: Rc<Shard>, request: Request) -> LocalFuture<Response> {
+pub(super) async fn start(shard: Rc<ReplicaManager>, request: Request) -> LocalFuture<Response> {
     if !PRODUCE_VERSIONS.contains(&request.api_version) {
         let reason = format!("Produce version {} is listed for old clients' sake and not served", request.api_version);
         return ready(Response::Close(reason));
@@ -64,7 +73,7 @@ pub(super) async fn start(shard: Rc<Shard>, request: Request) -> LocalFuture<Res
     Box::pin(async move { answer(shard, request, answering).await })
 }
 
-async fn hand_over(shard: &Rc<Shard>, view: &ProduceView, request: &Request) -> Answering {
+async fn hand_over(shard: &Rc<ReplicaManager>, view: &ProduceView, request: &Request) -> Answering {
     let acks = view.acks();
     let timeout = Duration::from_millis(u64::try_from(view.timeout_ms()).unwrap_or(0));
     let mut answering =
@@ -105,12 +114,12 @@ async fn hand_over(shard: &Rc<Shard>, view: &ProduceView, request: &Request) -> 
 /// Lets other tasks of the shard run between the checks of a request that take long. What is checked is not touched
 /// meanwhile, and the connection's next request is not started: the order of its batches stays.
 struct Pace<'a> {
-    shard: &'a Shard,
+    shard: &'a ReplicaManager,
     begun: Moment,
 }
 
 impl<'a> Pace<'a> {
-    fn new(shard: &'a Shard) -> Self {
+    fn new(shard: &'a ReplicaManager) -> Self {
         Self { shard, begun: now() }
     }
 
@@ -136,7 +145,7 @@ struct Gate {
 }
 
 impl Gate {
-    fn find(shard: &Shard, wanted: TopicRef<'_>, view: &ProduceView) -> Self {
+    fn find(shard: &ReplicaManager, wanted: TopicRef<'_>, view: &ProduceView) -> Self {
         if view.transactional_id().is_some() {
             return Self { topic: Err(no_transactions()) };
         }
@@ -150,7 +159,7 @@ impl Gate {
     /// The order of the checks is Kafka's: KafkaApis, ReplicaManager, Partition, the log.
     fn check(
         &self,
-        shard: &Shard,
+        shard: &ReplicaManager,
         index: i32,
         records: &Bytes,
         (acks, version): (Option<Acks>, i16),
@@ -214,7 +223,7 @@ fn limits(settings: &TopicSettings) -> CheckLimits {
     }
 }
 
-async fn answer(shard: Rc<Shard>, request: Request, mut answering: Answering) -> Response {
+async fn answer(shard: Rc<ReplicaManager>, request: Request, mut answering: Answering) -> Response {
     for order in answering.orders {
         let results = match answering.acks {
             Acks::All => request.wait_for(order).await,
@@ -286,7 +295,7 @@ fn partition_response(index: i32, outcome: Result<Produced, Refusal>) -> Partiti
     }
 }
 
-fn endpoints(shard: &Shard, leaders: Vec<BrokerId>) -> Vec<NodeEndpoint> {
+fn endpoints(shard: &ReplicaManager, leaders: Vec<BrokerId>) -> Vec<NodeEndpoint> {
     let endpoint = |(id, host, port, rack): (BrokerId, _, u16, _)| NodeEndpoint {
         node_id: id.get(),
         host,

@@ -8,7 +8,9 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
+use sakia_io::sync::select::{Either, either};
 use sakia_io::{Moment, Signal, now, sleep_until};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::{FetchReplica, FetchView};
@@ -16,18 +18,19 @@ use sakia_protocol::ids::{Offset, PartitionIndex, PartitionKey};
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::wal_tag::{ReplyMode, RowState, WalRequest, WalResponse};
 use sakia_remote::{ObjectReference, ReferencedObject};
+use sakia_replication::fetch_table::{FetchRow, FetchTable};
+use sakia_replication::read_ahead::{Reach, Through};
 
 use super::fetch::{Fetching, FetchingTopic, read_all, write};
 use crate::connection::{Request, Response};
-use crate::limits::HIGH_WATERMARK_WAKE;
 use crate::messages::{PartitionRead, ReadResult, Reader, ReplicaReader, Waiting};
-use crate::replication::fetch_table::{FetchRow, FetchTable};
-use crate::replication::read_ahead::{Reach, Through};
-use crate::select::{Either, either};
-use crate::shard::Shard;
+use crate::replica_manager::ReplicaManager;
+
+/// A new high watermark alone answers a follower's fetch after this wait (R9).
+const HIGH_WATERMARK_WAKE: Duration = Duration::from_millis(5);
 
 pub(super) async fn answer(
-    shard: Rc<Shard>,
+    shard: Rc<ReplicaManager>,
     request: Request,
     view: &FetchView,
     replica: FetchReplica,
@@ -108,7 +111,7 @@ fn reads(table: &FetchTable, bytes_max: usize) -> Vec<PartitionRead> {
 }
 
 async fn wait_for_rows(
-    shard: &Rc<Shard>,
+    shard: &Rc<ReplicaManager>,
     request: &Request,
     fetching: &Fetching,
     table: &mut FetchTable,

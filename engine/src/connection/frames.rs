@@ -12,7 +12,13 @@ use sakia_io::{Stream, now, timeout};
 use sakia_protocol::header::LENGTH_BYTES;
 
 use super::{Answers, ConnectionLimits, Ended};
-use crate::limits::{RECEIVE_BYTES_MAX, RECEIVE_BYTES_MIN};
+
+/// Largest single read of a busy connection.
+pub const RECEIVE_BYTES_MAX: usize = 256 << 10;
+const _: () = assert!(RECEIVE_BYTES_MIN <= RECEIVE_BYTES_MAX);
+
+/// First read of an idle connection: idle connections must cost little.
+pub const RECEIVE_BYTES_MIN: usize = 4 << 10;
 
 /// Splits the stream into frames.
 pub(super) struct Frames {

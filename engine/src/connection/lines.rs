@@ -8,7 +8,8 @@ use std::time::Duration;
 use sakia_io::{Class, Moment, now, sleep_until, spawn};
 use tracing::warn;
 
-use crate::limits::BAD_CONNECTION_LINES_PER_SECOND;
+/// Lines per second that bad connections may write to the log; the rest is counted and told in one line.
+const BAD_CONNECTION_LINES_PER_SECOND: u32 = 5;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sakia_controller::limits::RECENT_EVENTS_MAX;
 
-use crate::limits::STOP_LIMIT;
+use crate::server::STOP_LIMIT;
 
 /// Largest answer that a broker takes from the controller: the image of the largest cluster fits
 /// (`CLUSTER_PARTITIONS_MAX` partitions, about 100 MB). A larger one breaks the connection.

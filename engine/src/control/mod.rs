@@ -5,10 +5,9 @@
 //!
 //! Invariant: nobody waits for the control plane without a bound, and nothing here is on the path of a batch.
 
-pub mod broker;
 pub mod controller;
 pub mod limits;
-mod topics;
+pub(crate) mod topics;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -3,17 +3,17 @@
 use sakia_remote::tier::TIER_METADATA_TOPIC;
 
 /// Offsets of consumer groups.
-pub(super) const OFFSETS_TOPIC: &str = "__consumer_offsets";
+pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
 /// What was uploaded, for tools and readers (R24).
-pub(super) const WAL_METADATA_TOPIC: &str = "__remote_wal_log_metadata";
+pub(crate) const WAL_METADATA_TOPIC: &str = "__remote_wal_log_metadata";
 
 /// Whether clients may not delete it.
-pub(super) fn is_internal(name: &str) -> bool {
+pub(crate) fn is_internal(name: &str) -> bool {
     name == OFFSETS_TOPIC || name == WAL_METADATA_TOPIC || name == TIER_METADATA_TOPIC
 }
 
 /// Whether it keeps the number of partitions that it was created with: groups are spread over them by number.
-pub(super) fn has_fixed_partitions(name: &str) -> bool {
+pub(crate) fn has_fixed_partitions(name: &str) -> bool {
     name == OFFSETS_TOPIC || name == TIER_METADATA_TOPIC
 }

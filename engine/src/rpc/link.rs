@@ -8,13 +8,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use sakia_io::sync::notify::Wake;
+use sakia_io::sync::select::either;
 use sakia_io::{Class, Moment, Reply, Stream, Task, now, sleep_until, spawn, timeout};
 use sakia_protocol::header::LENGTH_BYTES;
 
 use super::{Broken, IN_FLIGHT_MAX, Job};
 use crate::connection::make_room;
-use crate::select::either;
-use crate::wake::Wake;
 
 /// First receive; grows while receives fill it.
 const RECEIVE_BYTES_MIN: usize = 4 << 10;

@@ -398,7 +398,7 @@ fn heartbeat_interval(values: &Values) -> Result<Duration, SettingsError> {
 pub(super) mod tests {
     use super::*;
 
-    pub(in crate::settings) fn read(pairs: &[(&str, &str)]) -> Result<Settings, SettingsError> {
+    pub(crate) fn read(pairs: &[(&str, &str)]) -> Result<Settings, SettingsError> {
         let mut texts: BTreeMap<String, String> = [
             ("node.id", "1"),
             ("log.dirs", "/data"),

@@ -5,7 +5,7 @@
 //! reason, as `unused.rs` says. `docs/SETTINGS.md` is printed from the same tables.
 
 mod broker;
-mod table;
+pub(crate) mod table;
 mod tier;
 mod topic;
 mod unused;

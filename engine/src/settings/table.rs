@@ -6,7 +6,10 @@
 use std::fmt::Write as _;
 
 use super::unused::{BROKER_UNUSED, TOPIC_UNUSED};
-use crate::limits::PUTS_IN_FLIGHT_MAX;
+
+/// PUTs that any broker may have under way (`remote.wal.log.manager.combiner.thread.pool.size`): a gapless stream holds fewer objects behind
+/// the first one that does not stand. At the bound the next object waits.
+pub const PUTS_IN_FLIGHT_MAX: i64 = 64;
 
 /// What a value looks like and where it must lie.
 #[derive(Clone, Copy, Debug)]

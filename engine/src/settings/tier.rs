@@ -7,7 +7,7 @@ use sakia_remote::url::zones;
 
 use super::broker::{bad, limit, missing};
 use super::values::{SettingsError, Values};
-use crate::tier::QuotaSettings;
+use crate::tiered_storage::QuotaSettings;
 
 /// Settings of the slow store and what goes there (KIP-405).
 #[derive(Clone, Debug)]

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sakia_controller::image::WalAck;
+use sakia_log::retention::RetentionSettings;
+use sakia_metadata::image::WalAck;
 use sakia_protocol::batch::{Compression, TimestampType};
 
 use super::table::{TOPIC, find};
 use super::unused::{TOPIC_UNUSED, Verdict};
 use super::values::{SettingsError, Values, check_value, nearest};
-use crate::log::retention::RetentionSettings;
 
 /// Of records that are kept for a short time, so many segments: only whole ones are deleted.
 const SEGMENTS_KEPT: u32 = 6;

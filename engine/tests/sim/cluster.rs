@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_engine::confirming::{Confirming, Confirms};
-use sakia_engine::process::{BrokerStart, ControllerStart, Running, StoreFactory, start_broker, start_controller};
+use sakia_engine::cluster::store_capabilities::{Confirming, Confirms};
+use sakia_engine::server::{BrokerStart, ControllerStart, Running, StoreFactory, start_broker, start_controller};
 use sakia_engine::settings::Settings;
-use sakia_engine::tier::TierStore;
+use sakia_engine::tiered_storage::TierStore;
 use sakia_io::sim::{Client, Crash, Machine, World};
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Spawner, fs, sleep};
 use sakia_metrics::Registry;

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use sakia_engine::log::checkpoint::{LOG_START_FILE, OffsetCheckpoint};
 use sakia_io::fs;
 use sakia_io::sim::Crash;
+use sakia_log::checkpoint::{LOG_START_FILE, OffsetCheckpoint};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::PartitionIndex;
 use sakia_protocol::list_offsets::EARLIEST;
 
-use crate::checks;
 use crate::cluster::{Cluster, FOLDER, Shape};
 use crate::history::{History, Place, Promise};
 use crate::kafka::{Kafka, Read};
-use crate::producer::{self, Writing};
+use crate::producer::Writing;
+use crate::{checks, producer};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const RECORDS: u64 = 300;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::limits::OWN_BUCKET_WAIT;
+use sakia_engine::remote_wal::combiner::choose::OWN_BUCKET_WAIT;
 use sakia_io::now;
 use sakia_io::sim::{Crash, Random};
 use sakia_protocol::api::error::ErrorCode;
@@ -16,13 +16,13 @@ use sakia_remote::object::read_head;
 use sakia_remote::store::simulated::Reach;
 use sakia_remote::store::{SimulatedBucket, StoreCounts, Verb};
 
-use crate::checks;
 use crate::cluster::{Cluster, Shape, TWO_BUCKETS, object_key};
 use crate::consumer::{Consumer, Source};
 use crate::history::{History, Place, Promise};
 use crate::kafka::{Kafka, ProducedTo};
-use crate::producer::{self, Writing};
+use crate::producer::Writing;
 use crate::witness::Witness;
+use crate::{checks, producer};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);

@@ -1,7 +1,7 @@
 //! Known mistakes, switched on one at a time: each must be found, by the invariant that it breaks, within a few seeds, and the
 //! run that finds it must pass without it. A mistake that passes shows what the scenarios or the checks lack.
 //! An assertion of the product is no invariant: where one, or a second guard, stands before the break, the mistake leaves it out
-//! as well (`sakia_io::planted` says which).
+//! as well (`sakia_protocol::planted` says which).
 //!
 //! Odd seeds run a scenario that steers towards the place of the mistake, even ones what `seeds` runs.
 //! Runs with the feature `planted` only: `cargo test --release --workspace --features sakia-engine/planted --test sim planted`. With
@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::panic::{self, AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, Once};
 
-use sakia_io::planted::{Plant, Planted};
 use sakia_io::sim::Random;
+use sakia_protocol::planted::{Plant, Planted};
 
 use crate::dead_streams;
 use crate::direct;

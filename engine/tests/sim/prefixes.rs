@@ -21,9 +21,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::log::checkpoint::{HIGH_WATERMARK_FILE, OffsetCheckpoint, PARTITION_FILE};
 use sakia_io::now;
 use sakia_io::sim::Machine;
+use sakia_log::checkpoint::{HIGH_WATERMARK_FILE, OffsetCheckpoint, PARTITION_FILE};
 use sakia_protocol::batch::{StoredBatch, for_each_record, scan};
 
 use crate::cluster::FOLDER;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::tier::TierIndex;
+use sakia_engine::tiered_storage::TierIndex;
 use sakia_io::sim::Crash;
 use sakia_io::{sleep, wall_clock_ms};
 use sakia_protocol::api::error::ErrorCode;
@@ -19,14 +19,13 @@ use sakia_remote::store::{StatusClass, Verb};
 use sakia_remote::tier::event::{PartitionState, decode};
 use sakia_remote::tier::{TIER_METADATA_TOPIC, TierEvent};
 
-use crate::checks;
 use crate::cluster::{Cluster, FOLDER, Shape};
 use crate::consumer::{Consumer, Source};
 use crate::history::{History, Place, Promise};
 use crate::kafka::{Kafka, Trouble};
 use crate::objects::objects_left;
-use crate::producer::{self, Writing};
-use crate::trace;
+use crate::producer::Writing;
+use crate::{checks, producer, trace};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);

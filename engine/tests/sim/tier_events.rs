@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sakia_engine::tier::TierIndex;
+use sakia_engine::tiered_storage::TierIndex;
 use sakia_io::sim::Crash;
 use sakia_io::wall_clock_ms;
 use sakia_protocol::batch::headers;

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::tier::TierIndex;
+use sakia_engine::tiered_storage::TierIndex;
 use sakia_io::sim::Crash;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::ids::{BrokerId, Offset};

@@ -8,8 +8,8 @@
 
 use std::cell::RefCell;
 
-use sakia_io::planted::{Planted, is_planted};
 use sakia_io::{now, random_u64, sleep};
+use sakia_protocol::planted::{Planted, is_planted};
 
 use super::hedge::Hedge;
 use super::hedged::{Sent, hedged};

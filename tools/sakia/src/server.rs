@@ -8,17 +8,17 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr as SocketName, UnixListener};
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sakia_engine::confirming::{Confirming, Confirms};
-use sakia_engine::process::{
+use sakia_engine::cluster::store_capabilities::{Confirming, Confirms};
+use sakia_engine::server::{
     BrokerStart, ControllerStart, Ended, Running, StoreFactory, start_broker, start_controller,
 };
 use sakia_engine::settings::{Listener, Role, Settings};
-use sakia_engine::tier::TierStore;
+use sakia_engine::tiered_storage::TierStore;
 use sakia_io::{Threads, with_bulk_threads};
 use sakia_metrics::Registry;
 use sakia_remote::store::open::Opened;
@@ -26,8 +26,8 @@ use tracing::{info, warn};
 use tracing_subscriber::EnvFilter;
 
 use crate::failure::Failure;
-use crate::stop::{self, Input};
-use crate::{process_metrics, properties, store};
+use crate::stop::Input;
+use crate::{process_metrics, properties, stop, store};
 
 /// From the request to stop to the end of the process, at most.
 const STOP_WITHIN: Duration = Duration::from_secs(10);

@@ -7,15 +7,15 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use sakia_engine::confirming::{Confirming, Confirms};
+use sakia_engine::cluster::store_capabilities::{Confirming, Confirms};
 use sakia_engine::settings::Settings;
 use sakia_io::{ShardSpec, Spawner, Threads, random_u64};
 use sakia_remote::ObjectStore;
 use sakia_remote::key::ObjectKey;
-use sakia_remote::store::open::{self, Opened};
+use sakia_remote::store::open::Opened;
 use sakia_remote::store::probe::{Lack, Probed, probe};
-use sakia_remote::store::s3::{self, S3Credentials, S3Settings};
-use sakia_remote::store::{Purpose, ThreadedStore};
+use sakia_remote::store::s3::{S3Credentials, S3Settings};
+use sakia_remote::store::{Purpose, ThreadedStore, open, s3};
 use sakia_remote::url::S3Url;
 use tracing::{info, warn};
 

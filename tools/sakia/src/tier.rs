@@ -14,10 +14,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use sakia_engine::log::epochs::EpochCache;
-use sakia_engine::tier::{TierIndex, Tiered};
+use sakia_engine::tiered_storage::{TierIndex, Tiered};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::for_each_record;
+use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{Offset, PartitionKey, TopicId};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};

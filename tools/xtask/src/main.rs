@@ -19,7 +19,7 @@
 //! Reading order: this file, `steps` (how anything is run and counted), `tidy`, `clients`.
 //!
 //! Programs and the tests that use them are built with one set of features, so nothing is built twice. They have the switches for known
-//! mistakes in them, all off (`sakia_io::planted`). Unit tests are built apart, without optimization: that takes a sixth of the time.
+//! mistakes in them, all off (`sakia_protocol::planted`). Unit tests are built apart, without optimization: that takes a sixth of the time.
 
 mod arguments;
 mod clients;

@@ -3,8 +3,11 @@
 //! The partition changes that follow from a broker's state change are part of the same log entry. No image therefore
 //! shows a fenced leader, or a restarted broker that leads in its old leader epoch. This module performs no I/O.
 
-use sakia_io::planted::{Planted, is_planted};
+use sakia_metadata::event::{BrokerRegistered, BrokerRemoved, BrokerStandingChanged, Event, MetadataPartitionAssigned};
+use sakia_metadata::image::{BrokerImage, Image, IsrMember, Run, Standing};
+use sakia_metadata::read_replica::is_read_replica;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionIndex};
+use sakia_protocol::planted::{Planted, is_planted};
 
 use super::settle_all;
 use crate::command::{
@@ -12,10 +15,7 @@ use crate::command::{
 };
 use crate::election::{Brokers, Folders, Happening};
 use crate::error::CommandError;
-use crate::event::{BrokerRegistered, BrokerRemoved, BrokerStandingChanged, Event, MetadataPartitionAssigned};
-use crate::image::{BrokerImage, Image, IsrMember, Run, Standing};
 use crate::limits::{BROKER_IDS_MAX, BROKERS_MAX, REGISTRATION_ITEMS_MAX, TEXT_BYTES_MAX};
-use crate::read_replica::is_read_replica;
 
 /// Registers a broker. A process that registers again keeps its broker epoch, unless that epoch is retired.
 pub(super) fn register(

@@ -6,14 +6,14 @@
 
 use std::collections::BTreeSet;
 
+use sakia_metadata::event::{ConfigsSet, Event, PartitionChanged};
+use sakia_metadata::image::{ConfigResource, Configs, Image};
 use sakia_protocol::ids::TopicId;
 
 use super::topics::check_configs;
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
 use crate::election::{Brokers, Happening, Rules, decides_eligibility, settle};
 use crate::error::CommandError;
-use crate::event::{ConfigsSet, Event, PartitionChanged};
-use crate::image::{ConfigResource, Configs, Image};
 
 pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, CommandError> {
     let SetConfigs { ref resource, ref changes } = *command;

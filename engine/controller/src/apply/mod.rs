@@ -16,13 +16,13 @@ pub use topics::check_topic_name;
 #[cfg(test)]
 mod tests;
 
+use sakia_metadata::event::{ControllerActivated, Event, PartitionChanged, ProducerIdsAllocated};
+use sakia_metadata::image::{Image, PartitionImage, TopicImage};
 use sakia_protocol::ids::{BrokerEpoch, ControllerEpoch, LeaderEpoch, MetadataIndex};
 
 use crate::command::{ActivateController, AllocateProducerIds, BeginIncarnation, Command, Proposal};
 use crate::election::{Brokers, Happening, Rules, settle};
 use crate::error::CommandError;
-use crate::event::{ControllerActivated, Event, PartitionChanged, ProducerIdsAllocated};
-use crate::image::{Image, PartitionImage, TopicImage};
 use crate::limits::{LOST_EPOCHS_MAX, PRODUCER_ID_BLOCK};
 
 /// The result of an accepted command.

@@ -2,6 +2,8 @@
 //!
 //! `AlterPartition` is validated with Kafka's checks, in Kafka's order, including KIP-903. This module performs no I/O.
 
+use sakia_metadata::event::{Event, LeaderWanted, PartitionChanged};
+use sakia_metadata::image::{Image, LeaderRecovery, PartitionImage, TopicImage};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionEpoch, PartitionKey};
 
 use super::Decision;
@@ -9,8 +11,6 @@ use super::runs::without_missing;
 use crate::command::{AlterPartition, ElectLeaders, Election, HandOver, HandedOver, IsrChange};
 use crate::election::{Brokers, Happening, Rules, Unclean, settle};
 use crate::error::CommandError;
-use crate::event::{Event, LeaderWanted, PartitionChanged};
-use crate::image::{Image, LeaderRecovery, PartitionImage, TopicImage};
 
 pub(super) fn alter(image: &Image, command: &AlterPartition) -> Result<Decision, CommandError> {
     let AlterPartition { broker, broker_epoch, ref changes } = *command;
@@ -126,7 +126,8 @@ fn check_isr(
             return invalid("the ISR of a recovering leader must contain only the leader");
         }
     }
-    let eligible = |broker, epoch| image.broker_at(broker, epoch).is_some_and(crate::image::BrokerImage::is_active);
+    let eligible =
+        |broker, epoch| image.broker_at(broker, epoch).is_some_and(sakia_metadata::image::BrokerImage::is_active);
     match change.isr.iter().find(|member| !eligible(member.broker, member.broker_epoch)) {
         Some(member) => Err(CommandError::IneligibleReplica { broker: member.broker }),
         None => Ok(()),

@@ -8,16 +8,16 @@
 //! acknowledges only records that both the ISR and the object store have. Nothing relies on that WAL epoch until the
 //! leader reports that it extends down to the log start offset (R19). This module performs no I/O.
 
-use sakia_io::planted::{Planted, is_planted};
+use sakia_metadata::event::{Event, StreamFloorSet};
+use sakia_metadata::image::{Image, LeaderRecovery, PartitionImage, Run, WalAck};
 use sakia_protocol::ids::{BrokerId, Offset};
+use sakia_protocol::planted::{Planted, is_planted};
 
 use super::Decision;
 use super::partitions::{changed, check_epochs, each, find};
 use crate::command::{AckSwitch, NewRun, OpenRun, StreamFloor, SwitchAck, TakeOver, TakenOver};
 use crate::election::Brokers;
 use crate::error::CommandError;
-use crate::event::{Event, StreamFloorSet};
-use crate::image::{Image, LeaderRecovery, PartitionImage, Run, WalAck};
 use crate::limits::RUNS_MAX;
 
 pub(super) fn open(image: &Image, command: &OpenRun) -> Result<Decision, CommandError> {

@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sakia_metadata::event::{Event, LeaderWanted};
+use sakia_metadata::image::*;
+use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, PartitionIndex, PartitionKey, TopicId,
     Uuid,
@@ -11,10 +14,7 @@ use sakia_protocol::ids::{
 use super::{Decision, decide};
 use crate::command::*;
 use crate::error::CommandError;
-use crate::event::{Event, LeaderWanted};
-use crate::image::*;
 use crate::limits::PRODUCER_ID_BLOCK;
-use crate::read_replica::READ_REPLICA_FEATURE;
 
 mod runs;
 
@@ -1057,7 +1057,7 @@ fn corrupt_proposal_and_unknown_version_are_rejected() {
     newer[4] = 9;
     newer.extend_from_slice(&crc32c::crc32c(&newer).to_be_bytes());
     let error = Proposal::decode(&newer).unwrap_err();
-    assert_eq!(error, crate::WireError::Unknown { what: "command", kind: 8, version: 9 });
+    assert_eq!(error, sakia_metadata::WireError::Unknown { what: "command", kind: 8, version: 9 });
 }
 
 #[test]

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
+use sakia_metadata::event::{Event, PartitionsAdded, TopicCreated, TopicDeleted};
+use sakia_metadata::image::{BrokerImage, Configs, Image, PartitionImage, TopicImage, WalAck};
 use sakia_protocol::ids::BrokerId;
 
 use crate::command::{CreatePartitions, CreateTopic, DeleteTopic};
 use crate::election::{Brokers, first_record};
 use crate::error::CommandError;
-use crate::event::{Event, PartitionsAdded, TopicCreated, TopicDeleted};
-use crate::image::{BrokerImage, Configs, Image, PartitionImage, TopicImage, WalAck};
 use crate::limits::{
     CLUSTER_PARTITIONS_MAX, CONFIG_ENTRIES_MAX, REPLICAS_MAX, TEXT_BYTES_MAX, TOPIC_NAME_LEN_MAX, TOPIC_PARTITIONS_MAX,
 };

@@ -13,11 +13,11 @@
 
 use openraft::EntryPayload;
 use openraft::impls::leader_id_std::LeaderId;
+use sakia_metadata::wire::{Cursor, Wire, WireError, malformed};
 
 use super::replay::BLOCK;
 use crate::limits::LOG_RECORD_BYTES_MAX;
 use crate::raft_types::{Entry, LogId, ProposalBytes, Term, Vote};
-use crate::wire::{Cursor, Wire, WireError, malformed};
 
 const SEGMENT_MAGIC: [u8; 4] = *b"SKLG";
 const SEGMENT_FORMAT: u16 = 1;

@@ -8,9 +8,10 @@
 
 use std::collections::BTreeMap;
 
+use sakia_metadata::wire::WireError;
+
 use super::record::{FRAME_HEAD, Frame, Record, WriteMark, frame_at, mark_at, take_record};
 use crate::raft_types::{Entry, LogId, Vote};
-use crate::wire::WireError;
 
 /// The block size in bytes. Every write starts on a block boundary.
 pub(crate) const BLOCK: usize = sakia_io::BLOCK;

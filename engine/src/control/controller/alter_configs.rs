@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use sakia_controller::command::{ConfigChange, ConfigOperation, SetConfigs};
-use sakia_controller::image::{ConfigResource, Configs, PartitionImage, WalAck};
 use sakia_controller::limits::CONFIG_ENTRIES_MAX;
-use sakia_controller::{Event, Image};
+use sakia_metadata::image::{ConfigResource, Configs, PartitionImage, WalAck};
+use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig, IncrementalAlterConfigsRequest,

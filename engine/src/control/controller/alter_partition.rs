@@ -4,8 +4,9 @@
 //! Every check of epochs is made where the command is applied, in log order (KIP-903).
 
 use sakia_controller::command::{AckSwitch, AlterPartition, HandOver, HandedOver, IsrChange, SwitchAck};
-use sakia_controller::image::{IsrMember, LeaderRecovery, WalAck};
-use sakia_controller::{Command, Image, ProposeError};
+use sakia_controller::{Command, ProposeError};
+use sakia_metadata::Image;
+use sakia_metadata::image::{IsrMember, LeaderRecovery, WalAck};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, PartitionKey, TopicId,

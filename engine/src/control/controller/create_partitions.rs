@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use sakia_controller::CommandError;
 use sakia_controller::command::CreatePartitions;
-use sakia_controller::image::WalAck;
 use sakia_controller::limits::TOPIC_PARTITIONS_MAX;
 use sakia_controller::placement::{Wanted, place};
-use sakia_controller::{CommandError, Image};
 use sakia_io::{random_u64, yield_now};
+use sakia_metadata::Image;
+use sakia_metadata::image::WalAck;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, PartitionIndex};
 use sakia_protocol::messages::create_partitions::{

@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use sakia_controller::CommandError;
 use sakia_controller::apply::check_topic_name;
 use sakia_controller::command::CreateTopic;
-use sakia_controller::image::Configs;
-use sakia_controller::image::WalAck;
 use sakia_controller::limits::TOPIC_PARTITIONS_MAX;
 use sakia_controller::placement::{Wanted, place};
-use sakia_controller::{CommandError, Image};
 use sakia_io::{now, random_u64, yield_now};
+use sakia_metadata::Image;
+use sakia_metadata::image::{Configs, WalAck};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::messages::create_topics::{
@@ -22,7 +22,7 @@ use sakia_protocol::messages::create_topics::{
 use tracing::info;
 
 use super::{ControllerApi, invalid_request, random_uuid, refusal, repeated, unproposed};
-use crate::confirming::{CONFIRMING_FEATURE, level_needed};
+use crate::cluster::store_capabilities::{CONFIRMING_FEATURE, level_needed};
 use crate::control::limits::TOPICS_PER_REQUEST_MAX;
 use crate::control::topics::{WAL_METADATA_TOPIC, is_internal};
 use crate::messages::Refusal;

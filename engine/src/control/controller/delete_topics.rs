@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use sakia_controller::CommandError;
 use sakia_controller::command::DeleteTopic;
-use sakia_controller::{CommandError, Image};
+use sakia_metadata::Image;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{TopicId, Uuid};
 use sakia_protocol::messages::delete_topics::{

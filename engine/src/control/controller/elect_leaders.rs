@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_controller::CommandError;
 use sakia_controller::command::{ElectLeaders, Election};
-use sakia_controller::event::LeaderWanted;
 use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
-use sakia_controller::{CommandError, Event, Image};
 use sakia_io::{Moment, now, sleep};
+use sakia_metadata::event::LeaderWanted;
+use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{PartitionIndex, PartitionKey};
 use sakia_protocol::messages::elect_leaders::{

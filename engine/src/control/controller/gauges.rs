@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use sakia_controller::{Commits, Controller, Elections, Image};
+use sakia_controller::{Commits, Controller, Elections};
+use sakia_metadata::Image;
 use sakia_metrics::{Counter, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, Registry, Unit};
 use sakia_protocol::ids::BrokerId;
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_controller::Event;
+use sakia_metadata::Event;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
 use sakia_protocol::messages::metadata_stream::{MetadataEvent, MetadataStreamRequest, MetadataStreamResponse};
@@ -91,8 +91,8 @@ fn encode_events(events: &[(MetadataIndex, Event)], commit: MetadataIndex) -> (V
 
 #[cfg(test)]
 mod tests {
-    use sakia_controller::event::ConfigsSet;
-    use sakia_controller::image::ConfigResource;
+    use sakia_metadata::event::ConfigsSet;
+    use sakia_metadata::image::ConfigResource;
 
     use super::*;
 

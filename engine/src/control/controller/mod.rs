@@ -31,13 +31,14 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_controller::image::TopicImage;
 use sakia_controller::limits::PEER_MESSAGE_BYTES_MAX;
 use sakia_controller::{
-    Command, CommandError, Controller, ControllerConfig, Decision, Event, Image, OpenError, PeerMessage, ProposeError,
-    decide,
+    Command, CommandError, Controller, ControllerConfig, Decision, OpenError, PeerMessage, ProposeError, decide,
 };
+use sakia_io::sync::select::{Either, either};
 use sakia_io::{Class, Listener, Signal, Stream, Task, random_bytes, sleep, spawn, timeout};
+use sakia_metadata::image::TopicImage;
+use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
@@ -50,9 +51,8 @@ use tracing::{info, warn};
 use super::limits::{ACCEPT_PAUSE, ACTIVATION_MAX, CONTROLLER_CONNECTIONS_MAX};
 use crate::connection::{ConnectionLimits, Dispatch, LineLimit, LocalFuture, Request, Response, serve};
 use crate::messages::{FORWARDED, Refusal};
-use crate::select::{Either, either};
-use crate::settings::{self, Settings};
-
+use crate::settings;
+use crate::settings::Settings;
 use gauges::ControllerGauges;
 use peers::VoterLines;
 

@@ -1,7 +1,8 @@
 //! AllocateProducerIds: a block of producer ids for one broker process.
 
+use sakia_controller::ProposeError;
 use sakia_controller::command::AllocateProducerIds;
-use sakia_controller::{Event, ProposeError};
+use sakia_metadata::Event;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 use sakia_protocol::messages::allocate_producer_ids::{AllocateProducerIdsRequest, AllocateProducerIdsResponse};

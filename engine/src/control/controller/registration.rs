@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use sakia_controller::Image;
 use sakia_controller::ProposeError;
 use sakia_controller::command::{BeginIncarnation, ConfigChange, ConfigOperation, RegisterBroker, SetConfigs};
-use sakia_controller::image::{ConfigResource, FeatureRange, Listener, SecurityProtocol};
-use sakia_io::planted::{Planted, is_planted};
+use sakia_metadata::Image;
+use sakia_metadata::image::{ConfigResource, FeatureRange, Listener, SecurityProtocol};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 use sakia_protocol::messages::broker_registration::{BrokerRegistrationRequest, BrokerRegistrationResponse};
+use sakia_protocol::planted::{Planted, is_planted};
 use tracing::{error, info, warn};
 
 use super::{ControllerApi, random_uuid};

@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_controller::Image;
 use sakia_controller::command::{TakeOver, TakenOver};
-use sakia_controller::image::WalAck;
 use sakia_controller::placement::{Wanted, place, seed};
 use sakia_io::{Moment, now, sleep};
+use sakia_metadata::Image;
+use sakia_metadata::image::WalAck;
 use sakia_protocol::ids::PartitionKey;
 use tracing::{info, warn};
 
 use super::ControllerApi;
-use crate::confirming::{CONFIRMING_FEATURE, level_needed};
+use crate::cluster::store_capabilities::{CONFIRMING_FEATURE, level_needed};
 use crate::control::limits::{ELECTIONS_PER_ENTRY_MAX, TAKE_OVER_LOOK};
 
 impl ControllerApi {
@@ -83,8 +83,8 @@ fn taken_over(image: &Image, key: PartitionKey) -> Option<TakenOver> {
 mod tests {
     use std::sync::Arc;
 
-    use sakia_controller::event::TopicCreated;
-    use sakia_controller::image::{
+    use sakia_metadata::event::TopicCreated;
+    use sakia_metadata::image::{
         BrokerImage, Configs, FeatureRange, LeaderRecovery, PartitionImage, Standing, TopicImage,
     };
     use sakia_protocol::ids::{BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, PartitionIndex, Uuid};

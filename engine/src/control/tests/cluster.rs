@@ -9,62 +9,64 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use sakia_controller::image::{PartitionImage, Standing};
-use sakia_controller::{Event, Image};
 use sakia_io::sim::{Crash, Machine, World};
 use sakia_io::{Class, Receiver, Sender, ShardMain, ShardSpec, Signal, fs, mailbox, oneshot, spawn};
+use sakia_log::checkpoint::{CleanStop, FolderIdentity};
+use sakia_metadata::image::{PartitionImage, Standing};
+use sakia_metadata::{Event, Image};
 use sakia_metrics::Registry;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionIndex, PartitionKey, Uuid};
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest, CreateTopicsResponse};
 
-use crate::confirming::Confirming;
-use crate::control::broker::{self, BrokerControl, Stopped};
-use crate::control::controller::{self, ControllerProcess};
-use crate::log::checkpoint::{CleanStop, FolderIdentity};
+use crate::cluster as broker;
+use crate::cluster::store_capabilities::Confirming;
+use crate::cluster::{BrokerControl, Stopped};
+use crate::control::controller;
+use crate::control::controller::ControllerProcess;
 use crate::messages::{Addresses, CombinerMessage, ControlMessage, ShardMessage};
 use crate::rpc::{Peer, PeerAddress, RpcError};
 use crate::settings::Settings;
 
-pub(super) const MINUTE: Duration = Duration::from_secs(60);
-pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const MINUTE: Duration = Duration::from_secs(60);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 const PORT: u16 = 9093;
 const SHARDS: usize = 2;
 
 /// What the shards of one broker have seen.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(crate) struct Seen {
     /// The cluster as every shard was told.
-    pub(super) image: Image,
+    pub(crate) image: Image,
     /// Every delta since the last image: index and events.
-    pub(super) deltas: Vec<(MetadataIndex, Arc<[Event]>)>,
+    pub(crate) deltas: Vec<(MetadataIndex, Arc<[Event]>)>,
     /// What the combiner was told.
-    pub(super) registrations: Vec<BrokerEpoch>,
+    pub(crate) registrations: Vec<BrokerEpoch>,
     /// Hand-overs under way, over all shards.
-    pub(super) hand_overs: usize,
+    pub(crate) hand_overs: usize,
     /// How `run` ended.
-    pub(super) stopped: Option<Stopped>,
+    pub(crate) stopped: Option<Stopped>,
 }
 
 /// One broker process.
 #[derive(Clone)]
-pub(super) struct FakeBroker {
-    pub(super) machine: Machine,
-    pub(super) control: Sender<ControlMessage>,
-    pub(super) failure: Signal,
-    pub(super) metadata_index: Arc<AtomicI64>,
+pub(crate) struct FakeBroker {
+    pub(crate) machine: Machine,
+    pub(crate) control: Sender<ControlMessage>,
+    pub(crate) failure: Signal,
+    pub(crate) metadata_index: Arc<AtomicI64>,
     /// As the probe of its buckets finds it.
-    pub(super) confirming: Confirming,
+    pub(crate) confirming: Confirming,
     seen: Arc<Mutex<Seen>>,
     id: i32,
 }
 
 impl FakeBroker {
-    pub(super) fn seen<T>(&self, read: impl FnOnce(&Seen) -> T) -> T {
+    pub(crate) fn seen<T>(&self, read: impl FnOnce(&Seen) -> T) -> T {
         read(&self.seen.lock().unwrap())
     }
 
-    pub(super) fn partition(&self, topic: &str, number: i32) -> Option<(PartitionKey, PartitionImage)> {
+    pub(crate) fn partition(&self, topic: &str, number: i32) -> Option<(PartitionKey, PartitionImage)> {
         self.seen(|seen| {
             let topic = seen.image.topic_named(topic)?;
             let key = PartitionKey { topic_id: topic.id, partition: PartitionIndex::new(number) };
@@ -73,35 +75,35 @@ impl FakeBroker {
     }
 
     /// Epoch and standing of a broker, as this one knows it.
-    pub(super) fn standing(&self, broker: i32) -> Option<(BrokerEpoch, Standing)> {
+    pub(crate) fn standing(&self, broker: i32) -> Option<(BrokerEpoch, Standing)> {
         self.seen(|seen| seen.image.brokers.get(&BrokerId::new(broker)).map(|found| (found.epoch, found.standing)))
     }
 
-    pub(super) fn knows_active(&self, broker: i32) -> bool {
+    pub(crate) fn knows_active(&self, broker: i32) -> bool {
         matches!(self.standing(broker), Some((_, Standing::Active)))
     }
 
-    pub(super) fn epoch(&self) -> BrokerEpoch {
+    pub(crate) fn epoch(&self) -> BrokerEpoch {
         self.standing(self.id).expect("it is registered").0
     }
 }
 
 /// The cluster of a test.
-pub(super) struct Cluster {
-    pub(super) world: World,
-    pub(super) controller: Machine,
-    pub(super) client: Machine,
+pub(crate) struct Cluster {
+    pub(crate) world: World,
+    pub(crate) controller: Machine,
+    pub(crate) client: Machine,
     /// Extra settings of every process that starts.
-    pub(super) extra: Vec<(&'static str, String)>,
+    pub(crate) extra: Vec<(&'static str, String)>,
 }
 
 impl Cluster {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self::with(seed, &[])
     }
 
     /// A cluster whose processes have these settings too.
-    pub(super) fn with(seed: u64, extra: &[(&'static str, &str)]) -> Self {
+    pub(crate) fn with(seed: u64, extra: &[(&'static str, &str)]) -> Self {
         let extra = extra.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         let world = World::new(seed);
         let controller = world.machine("controller");
@@ -129,7 +131,7 @@ impl Cluster {
     }
 
     /// Starts the controller process; its stop signal.
-    pub(super) fn start_controller(&self) -> Signal {
+    pub(crate) fn start_controller(&self) -> Signal {
         let own = [
             ("process.roles", "controller"),
             ("node.id", "3"),
@@ -150,18 +152,18 @@ impl Cluster {
     }
 
     /// `kill -9` of the controller.
-    pub(super) fn kill_controller(&self) {
+    pub(crate) fn kill_controller(&self) {
         self.controller.crash(Crash::Kill);
         self.controller.up();
     }
 
     /// Starts a broker on the machine of that name.
-    pub(super) fn start_broker(&self, id: i32, machine: &str) -> FakeBroker {
+    pub(crate) fn start_broker(&self, id: i32, machine: &str) -> FakeBroker {
         self.start_broker_with(id, machine, &[])
     }
 
     /// Starts a broker with configs that the controller and the other brokers do not have.
-    pub(super) fn start_broker_with(&self, id: i32, machine: &str, configs: &[(&str, &str)]) -> FakeBroker {
+    pub(crate) fn start_broker_with(&self, id: i32, machine: &str, configs: &[(&str, &str)]) -> FakeBroker {
         let machine = self.world.machine(machine);
         let number = id.to_string();
         let own = [
@@ -191,18 +193,18 @@ impl Cluster {
     }
 
     /// Starts brokers 1 and 2 and waits until each knows that both serve.
-    pub(super) fn two_brokers(&self) -> (FakeBroker, FakeBroker) {
+    pub(crate) fn two_brokers(&self) -> (FakeBroker, FakeBroker) {
         let (one, two) = (self.start_broker(1, "broker1"), self.start_broker(2, "broker2"));
         self.until(|| [&one, &two].iter().all(|broker| broker.knows_active(1) && broker.knows_active(2)));
         (one, two)
     }
 
-    pub(super) fn until(&self, condition: impl Fn() -> bool) {
+    pub(crate) fn until(&self, condition: impl Fn() -> bool) {
         self.world.run_until(MINUTE, |_| condition()).unwrap();
     }
 
     /// A client's own connection to the controller.
-    pub(super) fn controller_address(&self) -> PeerAddress {
+    pub(crate) fn controller_address(&self) -> PeerAddress {
         PeerAddress {
             host: self.controller.name(),
             port: PORT,
@@ -212,7 +214,7 @@ impl Cluster {
     }
 
     /// Asks the controller as an administrator.
-    pub(super) fn ask<R>(&self, request: R, version: i16) -> R::Response
+    pub(crate) fn ask<R>(&self, request: R, version: i16) -> R::Response
     where
         R: sakia_protocol::api::Request + 'static,
         R::Response: 'static,
@@ -231,12 +233,12 @@ impl Cluster {
         self.world.block_on(&self.client, MINUTE, asking).unwrap()
     }
 
-    pub(super) fn create(&self, topics: Vec<CreatableTopic>) -> CreateTopicsResponse {
+    pub(crate) fn create(&self, topics: Vec<CreatableTopic>) -> CreateTopicsResponse {
         self.ask(CreateTopicsRequest { topics, timeout_ms: 10_000, validate_only: false }, 7)
     }
 
     /// Sends a message to a broker's control shard and waits for its reply.
-    pub(super) fn tell<T: Send + 'static>(
+    pub(crate) fn tell<T: Send + 'static>(
         &self,
         broker: &FakeBroker,
         message: impl FnOnce(sakia_io::Reply<T>) -> ControlMessage + 'static,
@@ -251,14 +253,14 @@ impl Cluster {
     }
 
     /// Has a broker bring topics to be.
-    pub(super) fn auto_create(&self, broker: &FakeBroker, names: &[&str]) -> Vec<(String, ErrorCode)> {
+    pub(crate) fn auto_create(&self, broker: &FakeBroker, names: &[&str]) -> Vec<(String, ErrorCode)> {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
         self.tell(broker, move |reply| ControlMessage::AutoCreate { names, reply })
     }
 }
 
 /// A topic with defaults.
-pub(super) fn plain(name: &str) -> CreatableTopic {
+pub(crate) fn plain(name: &str) -> CreatableTopic {
     CreatableTopic { name: name.to_owned(), num_partitions: -1, replication_factor: -1, ..CreatableTopic::default() }
 }
 

@@ -5,18 +5,18 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sakia_controller::Event;
-use sakia_controller::image::{LeaderRecovery, Standing};
 use sakia_controller::limits::RECENT_EVENTS_MAX;
 use sakia_io::Class;
 use sakia_io::sim::Crash;
+use sakia_log::checkpoint::{CleanStop, FolderIdentity, MetadataSeen};
+use sakia_metadata::Event;
+use sakia_metadata::image::{LeaderRecovery, Standing};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
 
 use super::cluster::{Cluster, FakeBroker, SECOND, plain};
-use crate::confirming::Confirms;
-use crate::log::checkpoint::{CleanStop, FolderIdentity, MetadataSeen};
+use crate::cluster::store_capabilities::Confirms;
 use crate::messages::ControlMessage;
 use crate::rpc::Peer;
 

@@ -1,17 +1,17 @@
 //! Claims about brokers and their controller together, in the simulated world: real control shards, with shards that only
 //! follow the metadata.
 
-mod cluster;
+pub(crate) mod cluster;
 mod faults;
 mod requests;
 
 use std::collections::BTreeMap;
 
-use sakia_controller::image::{BrokerImage, Standing};
+use sakia_metadata::image::{BrokerImage, Standing};
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 
 /// A broker as an image has it, of which nothing else matters.
-pub(super) fn registered(standing: Standing) -> BrokerImage {
+pub(crate) fn registered(standing: Standing) -> BrokerImage {
     BrokerImage {
         epoch: BrokerEpoch::new(1),
         incarnation: Uuid::ZERO,

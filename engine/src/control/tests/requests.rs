@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_controller::image::{ConfigResource, Standing};
 use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
+use sakia_metadata::image::{ConfigResource, Standing};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::codec::{Reader, STRING_BYTES_MAX, decode_exact};
@@ -19,11 +19,11 @@ use sakia_protocol::messages::elect_leaders::{ElectLeadersRequest, TopicPartitio
 use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
+use sakia_replication::{IsrProposal, Proposed};
 
 use super::cluster::{Cluster, FakeBroker, plain};
-use crate::confirming::{CONFIRMING_FEATURE, Confirms};
+use crate::cluster::store_capabilities::{CONFIRMING_FEATURE, Confirms};
 use crate::messages::ControlMessage;
-use crate::replication::{IsrProposal, Proposed};
 
 fn names(codes: &[(String, ErrorCode)]) -> Vec<(&str, ErrorCode)> {
     codes.iter().map(|(name, code)| (name.as_str(), *code)).collect()

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use sakia_engine::tier::limits::TIER_PARTS_AHEAD;
-use sakia_engine::tier::{TierIndex, Tiered, patiently};
+use sakia_engine::tiered_storage::limits::TIER_PARTS_AHEAD;
+use sakia_engine::tiered_storage::{TierIndex, Tiered, patiently};
 use sakia_io::{Class, Task, spawn, wall_clock_ms};
 use sakia_protocol::ids::{PartitionKey, Uuid};
 use sakia_remote::store::ListedObject;

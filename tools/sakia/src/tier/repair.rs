@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sakia_engine::limits::FORGOTTEN_KEPT;
-use sakia_engine::log::epochs::EpochCache;
-use sakia_engine::tier::patiently;
+use sakia_engine::remote_wal::gc::incarnations::FORGOTTEN_KEPT;
+use sakia_engine::tiered_storage::patiently;
+use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerId, Offset, PartitionKey, Uuid};
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use sakia_protocol::messages::metadata::MetadataResponse;
@@ -286,7 +286,7 @@ fn delete(url: &str, left: Vec<Difference>) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use sakia_engine::tier::TierIndex;
+    use sakia_engine::tiered_storage::TierIndex;
     use sakia_protocol::ids::PartitionIndex;
     use sakia_remote::ObjectKey;
     use sakia_remote::tier::{Copied, TierSegment};

@@ -153,7 +153,7 @@ fn end_of(leader: &mut Client, tier: &Tier, epoch: LeaderEpoch) -> Result<i64, F
 mod tests {
     use std::time::Duration;
 
-    use sakia_engine::tier::TierIndex;
+    use sakia_engine::tiered_storage::TierIndex;
     use sakia_protocol::ids::{BrokerId, PartitionIndex, PartitionKey, Uuid};
     use sakia_remote::tier::{Copied, SegmentChange, SegmentState, TierEvent};
 

@@ -1,0 +1,7 @@
+//! Synchronization primitives for the tasks of one shard. None of them is `Send`.
+
+pub mod local_mutex;
+pub mod notify;
+pub mod queue;
+pub mod select;
+pub mod semaphore;

@@ -1,0 +1,165 @@
+//! Log errors, classified by how the caller should react to them.
+
+use std::io;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicId};
+use thiserror::Error;
+
+use crate::producers::ProducerError;
+use crate::tail::TailFull;
+
+/// Linux error numbers for transient resource exhaustion: memory, system file table and process file descriptors.
+const ENOMEM: i32 = 12;
+const ENFILE: i32 = 23;
+const EMFILE: i32 = 24;
+
+/// Returns whether the error is a transient shortage of memory or file descriptors rather than a disk failure.
+pub fn is_want(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(ENOMEM | ENFILE | EMFILE))
+}
+
+/// The reason that a leader append was rejected. The log is unchanged.
+#[derive(Debug, Error)]
+pub enum AppendError {
+    /// The write buffer is full. Retry after pending writes complete or memory is released.
+    #[error("no buffer space for the batch: {0}")]
+    Busy(TailFull),
+    /// The batch failed producer state validation (error code 45, 47 or 48).
+    #[error(transparent)]
+    Producer(#[from] ProducerError),
+    /// The batch is larger than a segment. Maps to `RECORD_LIST_TOO_LARGE` (18).
+    #[error("batch of {bytes} bytes exceeds the segment size of {segment_bytes} bytes")]
+    TooLarge {
+        /// The size of the batch.
+        bytes: usize,
+        /// The configured `segment.bytes`.
+        segment_bytes: u32,
+    },
+    /// The log is closed or its log directory is offline. Maps to `KAFKA_STORAGE_ERROR` (56).
+    #[error(transparent)]
+    Log(#[from] LogError),
+}
+
+/// An error from a log operation.
+#[derive(Debug, Clone, Error)]
+pub enum LogError {
+    /// The write buffer is full. Retry after pending writes complete or memory is released.
+    #[error("no buffer space for the batch: {0}")]
+    Busy(String),
+    /// The offset is outside the log. Maps to `OFFSET_OUT_OF_RANGE` (1).
+    #[error("offset {asked} is out of range {start}..={end}")]
+    OutOfRange {
+        /// The requested offset.
+        asked: Offset,
+        /// The log start offset.
+        start: Offset,
+        /// The offset at which the log ends.
+        end: Offset,
+    },
+    /// The record exists only in tiered storage, and the caller must read it from there.
+    #[error("offset {asked} is below the local log start offset {local_start}")]
+    InTier {
+        /// The requested offset.
+        asked: Offset,
+        /// The first offset on the local disk.
+        local_start: Offset,
+    },
+    /// Replicated batches do not continue this log. None of them was appended.
+    #[error("replicated batches do not continue the log: {0}")]
+    Refused(Refusal),
+    /// The log was closed before the call could run.
+    #[error("the log is closed")]
+    Closed,
+    /// Data on disk is corrupt. Other offsets may still be readable.
+    #[error("{file} is corrupt at position {position}: {what}")]
+    Damaged {
+        /// The path of the segment file.
+        file: PathBuf,
+        /// The byte position of the corruption in the file.
+        position: u64,
+        /// A description of the corruption.
+        what: String,
+    },
+    /// A read from disk failed. Other offsets may still be readable.
+    #[error("failed to read {file}: {what}")]
+    Unreadable {
+        /// The path that could not be read.
+        file: PathBuf,
+        /// The operating system's error message.
+        what: String,
+    },
+    /// The log is missing records that it had when the previous process ended. It has not been repaired, because the
+    /// controller must first learn that this replica lost data (R3).
+    #[error("log in {folder} has lost data: {what}")]
+    Lost {
+        /// The partition directory.
+        folder: PathBuf,
+        /// A description of the missing data.
+        what: String,
+    },
+    /// The directory belongs to another topic with the same name, so the log was not opened.
+    #[error("{folder} belongs to topic {found}, not to {wanted}")]
+    OtherTopic {
+        /// The partition directory.
+        folder: PathBuf,
+        /// The topic id in `partition.metadata`.
+        found: TopicId,
+        /// The topic id that the caller expected.
+        wanted: TopicId,
+    },
+    /// A write or sync failed, and the log directory is permanently offline. The broker must resign leadership and stop
+    /// acknowledging writes (R6).
+    #[error("the log directory is offline: {0}")]
+    Offline(String),
+}
+
+impl LogError {
+    /// Classifies an I/O error that occurred while opening a log.
+    ///
+    /// Nothing has been appended yet, so resource exhaustion can be retried. Corruption affects only this log. Any
+    /// other error is a disk failure and takes the log directory offline (R6).
+    pub fn at_opening(folder: &Path, error: &io::Error) -> Self {
+        let what = error.to_string();
+        match (error.raw_os_error(), error.kind()) {
+            _ if is_want(error) => Self::Unreadable { file: folder.to_owned(), what },
+            (None, ErrorKind::Other | ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {
+                Self::Damaged { file: folder.to_owned(), position: 0, what }
+            }
+            _ => {
+                let remedy = sakia_io::write_remedy(error, folder);
+                Self::Offline(format!("opening {} failed: {what}{remedy}", folder.display()))
+            }
+        }
+    }
+}
+
+/// The reason that replicated batches were rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub enum Refusal {
+    /// A batch does not start at the log end offset.
+    #[error("batch starts at offset {base}, but the log ends at {end}")]
+    NotAtEnd {
+        /// The base offset of the batch.
+        base: Offset,
+        /// The offset at which the batch had to start.
+        end: Offset,
+    },
+    /// The data contains an incomplete batch.
+    #[error("incomplete batch after {good} bytes")]
+    NotWhole {
+        /// The total size of the complete batches before it.
+        good: usize,
+    },
+    /// A batch has no leader epoch, or a lower one than the previous batch.
+    #[error("invalid leader epoch {epoch:?} at offset {base}; the latest epoch is {latest:?}")]
+    Epoch {
+        /// The base offset of the batch.
+        base: Offset,
+        /// The leader epoch of the batch.
+        epoch: Option<LeaderEpoch>,
+        /// The latest leader epoch before the batch.
+        latest: Option<LeaderEpoch>,
+    },
+}

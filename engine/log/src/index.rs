@@ -1,0 +1,403 @@
+//! The sparse offset index and time index of a segment.
+//!
+//! This module performs no I/O. The active segment's indexes are kept in memory and written at roll, checkpoint and
+//! clean shutdown. The files use Kafka's layout, so Kafka's tools can read them. A corrupt index is rebuilt from the
+//! log.
+//! ```text
+//! .index      relative offset i32 BE | position i32 BE             8 bytes per entry
+//! .timeindex  timestamp ms i64 BE    | relative offset i32 BE     12 bytes per entry
+//! ```
+//! An offset entry holds the *last* offset of a batch and the position at which that batch starts. A time entry `(t,
+//! o)` means that no batch up to the one ending at `o` has a timestamp above `t`. Offsets are strictly increasing, and
+//! positions and timestamps never decrease.
+
+use sakia_protocol::ids::Offset;
+
+use crate::limits::INDEX_INTERVAL_BYTES;
+
+/// The size of an offset index entry.
+pub const OFFSET_ENTRY_BYTES: usize = 8;
+/// The size of a time index entry.
+pub const TIME_ENTRY_BYTES: usize = 12;
+
+/// An empty offset index is rebuilt if its segment is larger than this.
+const FEW_BATCHES_BYTES: u32 = 64 * 1024;
+
+/// The fields of a batch that are needed to index it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct IndexedBatch {
+    /// The offset of the batch's last record.
+    pub last: Offset,
+    /// The byte position of the batch in the segment.
+    pub position: u32,
+    /// The size of the batch in bytes.
+    pub len: u32,
+    /// The largest timestamp in the batch (ms), or -1 if it has none.
+    pub max_timestamp_ms: i64,
+}
+
+/// The largest timestamp in a segment and the location of the batch that contains it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MaxTimestamp {
+    /// Milliseconds since the Unix epoch.
+    pub timestamp_ms: i64,
+    /// The last offset of the first batch with this timestamp.
+    pub offset: Offset,
+}
+
+/// The reason that an index file failed validation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum IndexDamage {
+    /// The file ends with a partial entry.
+    #[error("file length is not a multiple of the entry size")]
+    Length,
+    /// The index is empty although the segment is expected to have entries.
+    #[error("index is empty")]
+    Empty,
+    /// An offset, position or timestamp is negative or out of order.
+    #[error("entries are out of order")]
+    Order,
+    /// An entry points past the end of the segment.
+    #[error("entry points past the end of the segment")]
+    BehindEnd,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct OffsetEntry {
+    relative: u32,
+    position: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(Rust, packed(4))]
+struct TimeEntry {
+    timestamp_ms: i64,
+    relative: u32,
+}
+
+/// The in-memory offset index and time index of one segment.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SegmentIndex {
+    base: Offset,
+    offsets: Vec<OffsetEntry>,
+    times: Vec<TimeEntry>,
+    bytes_since_entry: u32,
+    max_timestamp: Option<MaxTimestamp>,
+}
+
+impl SegmentIndex {
+    /// Creates empty indexes for a segment with base offset `base`.
+    #[must_use]
+    pub fn new(base: Offset) -> Self {
+        Self { base, offsets: Vec::new(), times: Vec::new(), bytes_since_entry: 0, max_timestamp: None }
+    }
+
+    /// Returns the segment's base offset.
+    #[must_use]
+    pub fn base(&self) -> Offset {
+        self.base
+    }
+
+    /// Indexes the next batch. As in Kafka, an entry is added once more than the index interval has been appended since
+    /// the previous entry.
+    pub fn add(&mut self, batch: IndexedBatch) {
+        if batch.max_timestamp_ms >= 0 && self.max_timestamp.is_none_or(|max| batch.max_timestamp_ms > max.timestamp_ms)
+        {
+            self.max_timestamp = Some(MaxTimestamp { timestamp_ms: batch.max_timestamp_ms, offset: batch.last });
+        }
+        if self.bytes_since_entry > INDEX_INTERVAL_BYTES {
+            let entry = OffsetEntry { relative: self.relative(batch.last), position: batch.position };
+            if let Some(last) = self.offsets.last() {
+                assert!(last.relative < entry.relative, "offsets must increase within a segment");
+                assert!(last.position < entry.position, "positions must increase within a segment");
+            }
+            self.offsets.push(entry);
+            self.add_time_entry();
+            self.bytes_since_entry = 0;
+        }
+        self.bytes_since_entry = self.bytes_since_entry.saturating_add(batch.len);
+    }
+
+    /// Returns the position from which to scan for `offset`: the start of a batch that ends at or before it, or 0.
+    #[must_use]
+    pub fn position_before(&self, offset: Offset) -> u32 {
+        let Some(delta) = offset.since(self.base) else { return 0 };
+        let found = self.offsets.partition_point(|entry| i64::from(entry.relative) <= delta.get());
+        found.checked_sub(1).map_or(0, |at| self.offsets[at].position)
+    }
+
+    /// Returns the first indexed batch position greater than `position`.
+    #[must_use]
+    pub fn position_behind(&self, position: u32) -> Option<u32> {
+        let found = self.offsets.partition_point(|entry| entry.position <= position);
+        self.offsets.get(found).map(|entry| entry.position)
+    }
+
+    /// Returns the last offset and position of the last indexed batch that starts at or before `position`.
+    #[must_use]
+    pub fn entry_at_or_below(&self, position: u32) -> Option<(Offset, u32)> {
+        let found = self.offsets.partition_point(|entry| entry.position <= position);
+        let entry = self.offsets[found.checked_sub(1)?];
+        Some((self.absolute(entry.relative), entry.position))
+    }
+
+    /// Returns the last offset and position of the last indexed batch. Recovery can resume scanning from there.
+    #[must_use]
+    pub fn last_entry(&self) -> Option<(Offset, u32)> {
+        self.offsets.last().map(|entry| (self.absolute(entry.relative), entry.position))
+    }
+
+    /// Returns an offset up to which (inclusive) no batch has a timestamp above `timestamp_ms`, or the base offset if
+    /// no entry qualifies.
+    #[must_use]
+    pub fn offset_before_timestamp(&self, timestamp_ms: i64) -> Offset {
+        let found = self.times.partition_point(|entry| entry.timestamp_ms <= timestamp_ms);
+        found.checked_sub(1).map_or(self.base, |at| self.absolute(self.times[at].relative))
+    }
+
+    /// Returns the largest timestamp indexed so far.
+    #[must_use]
+    pub fn max_timestamp(&self) -> Option<MaxTimestamp> {
+        self.max_timestamp
+    }
+
+    /// Removes all entries at or after `position` and resets the largest timestamp to that of the remaining entries.
+    ///
+    /// The caller must re-add the batches from `last_entry` on, which span at most one index interval plus one batch.
+    pub fn cut(&mut self, position: u32) {
+        let kept = self.offsets.partition_point(|entry| entry.position < position);
+        self.offsets.truncate(kept);
+        let last = self.offsets.last().copied();
+        let kept_times = last.map_or(0, |last| self.times.partition_point(|entry| entry.relative <= last.relative));
+        self.times.truncate(kept_times);
+        self.max_timestamp = self.last_time_entry();
+        self.bytes_since_entry = 0;
+    }
+
+    /// Returns whether `last_entry` points to this batch but has a different offset. Index files have no checksum, so
+    /// recovery uses this check to detect corruption.
+    #[must_use]
+    pub fn contradicts(&self, batch: &IndexedBatch) -> bool {
+        self.last_entry().is_some_and(|(last, position)| position == batch.position && last != batch.last)
+    }
+
+    /// Indexes a batch unless `last_entry` already points to it, as it does for the first batch of a resumed scan.
+    pub fn add_again(&mut self, batch: IndexedBatch) {
+        if self.last_entry().is_some_and(|(_, position)| position == batch.position) {
+            self.bytes_since_entry = batch.len;
+            return;
+        }
+        self.add(batch);
+    }
+
+    /// Serializes the `.index` file.
+    #[must_use]
+    pub fn encode_offsets(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(self.offsets.len() * OFFSET_ENTRY_BYTES);
+        for entry in &self.offsets {
+            bytes.extend_from_slice(&entry.relative.to_be_bytes());
+            bytes.extend_from_slice(&entry.position.to_be_bytes());
+        }
+        bytes
+    }
+
+    /// Serializes the `.timeindex` file. As in Kafka, the last entry holds the segment's largest timestamp.
+    #[must_use]
+    pub fn encode_times(&self) -> Vec<u8> {
+        let mut complete = self.times.clone();
+        if let Some(max) = self.max_timestamp {
+            let entry = TimeEntry { timestamp_ms: max.timestamp_ms, relative: self.relative(max.offset) };
+            if complete.last().is_none_or(|last| { last.relative } < entry.relative) {
+                complete.push(entry);
+            }
+        }
+        let mut bytes = Vec::with_capacity(complete.len() * TIME_ENTRY_BYTES);
+        for entry in &complete {
+            bytes.extend_from_slice(&{ entry.timestamp_ms }.to_be_bytes());
+            bytes.extend_from_slice(&{ entry.relative }.to_be_bytes());
+        }
+        bytes
+    }
+
+    /// Parses both index files and validates them against a segment of `len` bytes.
+    ///
+    /// # Errors
+    /// Returns the failed check. The caller then rebuilds the indexes from the log.
+    pub fn decode(base: Offset, len: u32, offsets: &[u8], times: &[u8]) -> Result<Self, IndexDamage> {
+        // A power loss can leave a zero-filled file. Accepting it would date the segment to 1970, and retention would
+        // delete it.
+        if times == [0_u8; TIME_ENTRY_BYTES] {
+            return Err(IndexDamage::Empty);
+        }
+        let offsets = decode_offsets(offsets, len)?;
+        let times = decode_times(times)?;
+        // The indexes are legitimately empty only if the segment has no timestamps or few batches. Rebuild them to be
+        // sure.
+        if (times.is_empty() && len > 0) || (offsets.is_empty() && len > FEW_BATCHES_BYTES) {
+            return Err(IndexDamage::Empty);
+        }
+        let mut index = Self { base, offsets, times, bytes_since_entry: 0, max_timestamp: None };
+        index.max_timestamp = index.last_time_entry();
+        let indexed = index.last_entry().map_or(0, |(_, position)| position);
+        index.bytes_since_entry = len - indexed;
+        Ok(index)
+    }
+
+    fn add_time_entry(&mut self) {
+        let Some(max) = self.max_timestamp else { return };
+        let entry = TimeEntry { timestamp_ms: max.timestamp_ms, relative: self.relative(max.offset) };
+        if self.times.last().is_none_or(|last| { last.timestamp_ms } < entry.timestamp_ms) {
+            self.times.push(entry);
+        }
+    }
+
+    fn last_time_entry(&self) -> Option<MaxTimestamp> {
+        let last = self.times.last()?;
+        Some(MaxTimestamp { timestamp_ms: last.timestamp_ms, offset: self.absolute(last.relative) })
+    }
+
+    fn relative(&self, offset: Offset) -> u32 {
+        let delta = offset.since(self.base).expect("offset must not be below the segment's base offset");
+        u32::try_from(delta.get()).expect("segment must roll before relative offsets overflow 31 bits")
+    }
+
+    fn absolute(&self, relative: u32) -> Offset {
+        Offset::new(self.base.get() + i64::from(relative))
+    }
+}
+
+fn decode_offsets(bytes: &[u8], len: u32) -> Result<Vec<OffsetEntry>, IndexDamage> {
+    let (entries, rest) = bytes.as_chunks::<OFFSET_ENTRY_BYTES>();
+    if !rest.is_empty() {
+        return Err(IndexDamage::Length);
+    }
+    let mut decoded: Vec<OffsetEntry> = Vec::with_capacity(entries.len());
+    for &[a, b, c, d, e, f, g, h] in entries {
+        let entry =
+            OffsetEntry { relative: u32::from_be_bytes([a, b, c, d]), position: u32::from_be_bytes([e, f, g, h]) };
+        let rises = decoded.last().is_none_or(|last| last.relative < entry.relative && last.position < entry.position);
+        if !rises || entry.relative > i32::MAX.unsigned_abs() {
+            return Err(IndexDamage::Order);
+        }
+        if entry.position >= len {
+            return Err(IndexDamage::BehindEnd);
+        }
+        decoded.push(entry);
+    }
+    Ok(decoded)
+}
+
+fn decode_times(bytes: &[u8]) -> Result<Vec<TimeEntry>, IndexDamage> {
+    let (entries, rest) = bytes.as_chunks::<TIME_ENTRY_BYTES>();
+    if !rest.is_empty() {
+        return Err(IndexDamage::Length);
+    }
+    let mut decoded: Vec<TimeEntry> = Vec::with_capacity(entries.len());
+    for &[a, b, c, d, e, f, g, h, i, j, k, l] in entries {
+        let entry = TimeEntry {
+            timestamp_ms: i64::from_be_bytes([a, b, c, d, e, f, g, h]),
+            relative: u32::from_be_bytes([i, j, k, l]),
+        };
+        let rises =
+            decoded.last().is_none_or(|last| last.timestamp_ms <= entry.timestamp_ms && last.relative < entry.relative);
+        if !rises || entry.timestamp_ms < 0 || entry.relative > i32::MAX.unsigned_abs() {
+            return Err(IndexDamage::Order);
+        }
+        decoded.push(entry);
+    }
+    Ok(decoded)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn filled(count: i64) -> SegmentIndex {
+        let mut index = SegmentIndex::new(Offset::new(1000));
+        for number in 0..count {
+            index.add(batch(number));
+        }
+        index
+    }
+
+    fn batch(number: i64) -> IndexedBatch {
+        IndexedBatch {
+            last: Offset::new(1000 + number * 3 + 2),
+            position: u32::try_from(number * 1500).unwrap(),
+            len: 1500,
+            max_timestamp_ms: 5000 + (number % 7) * 10 + number,
+        }
+    }
+
+    #[test]
+    fn lookup_position_is_at_or_before_the_target_batch() {
+        let index = filled(40);
+        for offset in 1000..1120 {
+            let start = i64::from(index.position_before(Offset::new(offset)));
+            let holder = (offset - 1000) / 3 * 1500;
+            assert!(start <= holder && holder - start <= 4096 + 1500 + 1500, "{offset}: {start} {holder}");
+        }
+        assert_eq!(index.position_before(Offset::new(3)), 0);
+    }
+
+    #[test]
+    fn offset_entries_match_kafka_layout() {
+        let bytes = filled(8).encode_offsets();
+        assert_eq!(bytes, [0, 0, 0, 11, 0, 0, 0x11, 0x94, 0, 0, 0, 20, 0, 0, 0x23, 0x28]);
+    }
+
+    #[test]
+    fn time_lookup_skips_no_batch_with_a_later_timestamp() {
+        let index = filled(40);
+        for timestamp in 4990..5110 {
+            let upto = index.offset_before_timestamp(timestamp);
+            for number in 0..40 {
+                let batch = batch(number);
+                if batch.last <= upto && upto > Offset::new(1000) {
+                    assert!(batch.max_timestamp_ms <= timestamp);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn index_files_round_trip() {
+        for count in [0, 1, 3, 4, 40] {
+            let index = filled(count);
+            let len = u32::try_from(count * 1500).unwrap();
+            let back =
+                SegmentIndex::decode(Offset::new(1000), len, &index.encode_offsets(), &index.encode_times()).unwrap();
+            assert_eq!(back.max_timestamp(), index.max_timestamp());
+            assert_eq!(back.offsets, index.offsets);
+            assert!(back.times.starts_with(&index.times));
+        }
+    }
+
+    #[test]
+    fn corrupt_index_files_are_rejected() {
+        let index = filled(40);
+        let (offsets, times) = (index.encode_offsets(), index.encode_times());
+        let read = |offsets: &[u8], times: &[u8], len| SegmentIndex::decode(Offset::new(1000), len, offsets, times);
+        assert_eq!(read(&offsets[..9], &times, 60_000), Err(IndexDamage::Length));
+        assert_eq!(read(&offsets, &times[..13], 60_000), Err(IndexDamage::Length));
+        assert_eq!(read(&offsets, &times, 9000), Err(IndexDamage::BehindEnd));
+        assert_eq!(read(&[0; 16], &times, 60_000), Err(IndexDamage::Order));
+        assert_eq!(read(&offsets, &[], 60_000), Err(IndexDamage::Empty));
+        assert_eq!(read(&offsets, &[0; 12], 60_000), Err(IndexDamage::Empty));
+        assert_eq!(read(&[], &times, 1 << 20), Err(IndexDamage::Empty));
+        assert_eq!(read(&offsets, &[0xff; 12], 60_000), Err(IndexDamage::Order));
+    }
+
+    #[test]
+    fn truncated_and_rescanned_index_equals_fresh_index() {
+        for kept in 0..40_i64 {
+            let mut index = filled(40);
+            index.cut(u32::try_from(kept * 1500).unwrap());
+            let from = index.last_entry().map_or(0, |(_, position)| i64::from(position) / 1500);
+            for number in from..kept {
+                index.add_again(batch(number));
+            }
+            assert_eq!(index, filled(kept), "{kept}");
+        }
+    }
+}

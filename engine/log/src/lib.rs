@@ -1,0 +1,545 @@
+//! The partition log, which stores a partition's record batches on the local disk.
+//!
+//! An append copies a validated batch once into the in-memory tail, and the writer writes the tail to disk in whole
+//! blocks. The combiner leases the same memory for upload. Consumers and followers read from the tail or from disk.
+//!
+//! | Area | Modules |
+//! | --- | --- |
+//! | Segment files | `segment`, `index` |
+//! | Append path | `state`, `tail`, `writer` |
+//! | Read path | `reader`, `search`, `salvage` |
+//! | Leader epochs and idempotence | `epochs`, `producers`, `snapshot` |
+//! | Flush, deletion and truncation | `maintenance`, `retention`, `truncation` |
+//! | Tiered storage and remote WAL | `closed_segments`, `backfill` |
+//! | Startup | `recovery`, `scan` |
+//! | Log directories | `log_dir`, `checkpoint` |
+//!
+//! # Invariants
+//! - A log has two end offsets: `log_end_offset` in memory and `written_offset` on disk. Only written offsets are
+//!   reported outside the broker (R1).
+//! - The bytes of a batch never change once it is appended (R5).
+//! - After a write or sync fails, every later operation fails (R6).
+//! - After a process crash, the recovered log has every written batch. After a power loss, it has every batch below the
+//!   recovery point. It never contains a batch that was not appended.
+
+pub mod checkpoint;
+mod closed;
+mod cut;
+mod error;
+pub mod folder;
+pub mod index;
+pub mod limits;
+mod older;
+pub mod producers;
+mod reader;
+mod recovery;
+pub mod retention;
+mod scan;
+mod search;
+pub mod segment;
+pub mod snapshot;
+mod sound;
+mod state;
+mod tail;
+#[cfg(test)]
+mod tests;
+mod upkeep;
+mod walk;
+mod writer;
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::{Arena, now, wall_clock_ms};
+use sakia_metrics::Histogram;
+use sakia_protocol::batch::{BatchProducer, CheckedBatch, StampedTime, TimestampType};
+use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::planted::{Planted, is_planted};
+
+pub use closed::ClosedSegment;
+pub use cut::Anew;
+pub use error::is_want;
+pub use error::{AppendError, LogError, Refusal};
+pub use reader::{AtLeastOne, LogRead};
+pub use search::{TimestampQuery, search_batches};
+pub use state::Lent;
+pub use tail::TailFull;
+
+use producers::Verdict;
+use retention::RetentionSettings;
+use sakia_io::sync::local_mutex::{Bell, Turn};
+use segment::RollSettings;
+use state::{State, Surroundings};
+use walk::walk;
+
+/// The configuration of one log. Every value can be changed while the log is open, with `Log::update_config`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LogSettings {
+    /// The segment roll limits, `segment.bytes` and `segment.ms`.
+    pub roll: RollSettings,
+    /// A non-empty segment is rolled at the first check after it has been open this long, regardless of its timestamps.
+    pub open_max: Option<Duration>,
+    /// The retention limits, `retention.bytes` and `retention.ms`.
+    pub retention: RetentionSettings,
+    /// The topic's `message.timestamp.type`.
+    pub timestamp_type: TimestampType,
+    /// `flush.messages`: the log is synced when this many written records are unsynced. `None` disables the limit.
+    pub flush_messages: Option<u64>,
+    /// `flush.ms`: `Log::flush_if_due` syncs written records once this long has passed since the last sync. `None`
+    /// disables the limit.
+    pub flush_age: Option<Duration>,
+    /// Whether records remain available after their local segments are deleted.
+    pub older: Older,
+    /// Whether local segments are deleted only after they have been copied to tiered storage.
+    pub deletes_copied_only: bool,
+}
+
+impl Default for LogSettings {
+    /// Returns Kafka's default topic configuration.
+    fn default() -> Self {
+        Self {
+            roll: RollSettings { bytes: 1 << 30, age: Duration::from_hours(7 * 24) },
+            open_max: None,
+            retention: RetentionSettings { bytes: None, age: Some(Duration::from_hours(7 * 24)) },
+            timestamp_type: TimestampType::CreateTime,
+            flush_messages: None,
+            flush_age: None,
+            older: Older::Gone,
+            deletes_copied_only: false,
+        }
+    }
+}
+
+/// Where records remain after their segments are deleted from the local disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Older {
+    /// The records are gone. The log start offset is at or above the first segment's base offset.
+    Gone,
+    /// The records are in tiered storage. The log start offset may be below the first local segment.
+    InTier,
+}
+
+/// The state left by the previous process, which determines how a log is recovered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Opening {
+    /// How the previous process ended.
+    pub last_run: LastRun,
+    /// The partition's entry in `recovery-point-offset-checkpoint`.
+    pub recovery_point: Option<Offset>,
+    /// The partition's entry in `log-start-offset-checkpoint`.
+    pub log_start: Option<Offset>,
+    /// The partition's entry in `replication-offset-checkpoint`. All records below it were written, so a shorter log
+    /// has lost data.
+    pub high_watermark: Option<Offset>,
+    /// Whether a write or sync failed in the log directory. Data after the recovery point may then exist only in the
+    /// page cache, so recovery rewrites it.
+    pub has_failed: bool,
+    /// Whether the controller assumes that this replica is intact. If so, a log that has lost data fails to open.
+    pub is_counted_on: bool,
+}
+
+/// How the previous process that used a log directory ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum LastRun {
+    /// Every log was closed cleanly.
+    Closed,
+    /// The process died, but the kernel has not rebooted since, so every completed write is intact.
+    Killed,
+    /// The machine may have lost power. The log ends after its last valid batch.
+    #[default]
+    Crashed,
+}
+
+/// The result of a successful leader append.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Appended {
+    /// The offset of the batch's first record. For a duplicate, this is the offset of the original batch.
+    pub base: Offset,
+    /// The offset after the batch's last record. The produce response waits until the log is written or replicated up
+    /// to this offset (R4).
+    pub next: Offset,
+    /// The timestamp (ms) assigned to the records, if the topic uses `LogAppendTime`.
+    pub log_append_time_ms: Option<i64>,
+    /// Whether the batch was appended or detected as a duplicate.
+    pub kind: AppendedAs,
+}
+
+/// Distinguishes a newly appended batch from a producer retry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AppendedAs {
+    /// The batch was appended to the log.
+    New,
+    /// The batch was already in the log, so nothing was appended.
+    Duplicate,
+}
+
+/// Whether a follower append may contain offset gaps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Continuation {
+    /// Each batch must start at the offset where the previous one ends.
+    Exact,
+    /// Gaps left by compaction are allowed. This applies only to batches fetched directly from the leader (R9).
+    OverGaps,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Health {
+    Open,
+    Closed,
+    Offline(String),
+}
+
+/// A handle to a partition's log. Clones share the same log, which is confined to its owning shard (`!Send`).
+#[derive(Clone)]
+pub struct Log(Rc<Inner>);
+
+struct Inner {
+    folder: PathBuf,
+    topic: String,
+    key: PartitionKey,
+    arena: Arena,
+    settings: Cell<LogSettings>,
+    state: RefCell<State>,
+    health: RefCell<Health>,
+    /// Wakes the writer task after an append, after a completed write, and when the log closes.
+    appended: Bell,
+    /// Held during a write or truncation, that is, while the end of the log changes on disk.
+    pen: Turn,
+    /// Held while syncing, writing state files, or adding and removing segments. Acquire it before `write_lock`.
+    upkeep: Turn,
+    settling: Cell<bool>,
+    damage_told: RefCell<reader::DamageTold>,
+    /// The histogram for sync latency, if one has been set.
+    sync_micros: OnceCell<Histogram>,
+}
+
+impl Log {
+    /// Opens the log in a partition directory, creating it or recovering its existing segments.
+    ///
+    /// # Errors
+    /// - [`LogError::Offline`] if the disk fails.
+    /// - [`LogError::TopicIdMismatch`] if the directory belongs to another topic.
+    /// - [`LogError::Unreadable`] if memory or file descriptors are exhausted.
+    /// - [`LogError::DataLoss`] if records are missing that the last shutdown cannot explain. Nothing is modified (R3).
+    /// - [`LogError::Corrupt`] if a file cannot have been written by Sakia. Other corruption is repaired.
+    pub async fn open(
+        folder: &Path,
+        topic: &str,
+        key: PartitionKey,
+        settings: LogSettings,
+        arena: Arena,
+        how: Opening,
+    ) -> Result<Self, LogError> {
+        let state = recovery::recover(folder, topic, key, settings.older, how).await?;
+        Ok(Self(Rc::new(Inner {
+            folder: folder.to_owned(),
+            topic: topic.to_owned(),
+            key,
+            arena,
+            settings: Cell::new(settings),
+            state: RefCell::new(state),
+            health: RefCell::new(Health::Open),
+            appended: Bell::default(),
+            pen: Turn::default(),
+            upkeep: Turn::default(),
+            settling: Cell::new(false),
+            damage_told: RefCell::default(),
+            sync_micros: OnceCell::new(),
+        })))
+    }
+
+    /// Sets the histogram that records segment sync latency in microseconds.
+    pub fn time_syncs(&self, micros: Histogram) {
+        // Only the first call takes effect.
+        let _ = self.0.sync_micros.set(micros);
+    }
+
+    /// Returns the topic id and partition index.
+    #[must_use]
+    pub fn key(&self) -> PartitionKey {
+        self.0.key
+    }
+
+    /// Returns the topic name.
+    #[must_use]
+    pub fn topic(&self) -> &str {
+        &self.0.topic
+    }
+
+    /// Returns the path of the partition directory.
+    #[must_use]
+    pub fn folder(&self) -> &Path {
+        &self.0.folder
+    }
+
+    /// Returns the first offset that clients may read.
+    #[must_use]
+    pub fn start(&self) -> Offset {
+        self.0.state.borrow().start
+    }
+
+    /// Returns the first offset readable from the local disk. It exceeds [`Self::log_start_offset`] if earlier records
+    /// exist only in tiered storage.
+    #[must_use]
+    pub fn local_start(&self) -> Offset {
+        self.kept_from().max(self.start())
+    }
+
+    /// Returns the base offset of the first local segment. It can be below [`Self::log_start_offset`] after
+    /// DeleteRecords.
+    #[must_use]
+    pub fn kept_from(&self) -> Offset {
+        self.0.state.borrow().segments.front().expect("a log has an active segment").base
+    }
+
+    /// Returns whether the producer has already appended a record with this base sequence or a later one.
+    #[must_use]
+    pub fn is_past(&self, producer: BatchProducer) -> bool {
+        self.0.state.borrow().producers.is_past(producer)
+    }
+
+    /// Returns the offset after the last appended record, including records that are not yet written (R1).
+    #[must_use]
+    pub fn appended(&self) -> Offset {
+        self.0.state.borrow().appended
+    }
+
+    /// Returns the offset after the last record written to disk, though not necessarily synced. Only records below it
+    /// may be served or reported (R1).
+    #[must_use]
+    pub fn stored(&self) -> Offset {
+        self.0.state.borrow().stored
+    }
+
+    /// Returns the offset below which the log survives a power loss. It is saved in `recovery-point-offset-checkpoint`.
+    #[must_use]
+    pub fn recovery_point(&self) -> Offset {
+        self.0.state.borrow().recovery_point
+    }
+
+    /// Returns whether the local log contains no batches.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.state.borrow().is_empty()
+    }
+
+    /// Returns the total size of all local batches. The cost is linear in the number of segments.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.0.state.borrow().bytes()
+    }
+
+    /// Returns the number of segments, including the active one.
+    #[must_use]
+    pub fn segments(&self) -> usize {
+        self.0.state.borrow().segments.len()
+    }
+
+    /// Returns the first offset in the in-memory tail, or `None` if the tail holds no chunk.
+    #[must_use]
+    pub fn memory_start(&self) -> Option<Offset> {
+        self.0.state.borrow().tail.first()
+    }
+
+    /// Returns the first offset of the oldest open transaction.
+    #[must_use]
+    pub fn first_open_transaction(&self) -> Option<Offset> {
+        self.0.state.borrow().producers.first_open_transaction()
+    }
+
+    /// Serializes the producer state at the log end offset in the snapshot file format.
+    #[must_use]
+    pub fn producer_snapshot(&self) -> Vec<u8> {
+        snapshot::encode(&self.0.state.borrow().producers)
+    }
+
+    /// Returns the number of producer ids in the producer state.
+    #[must_use]
+    pub fn producer_ids(&self) -> usize {
+        self.0.state.borrow().producers.len()
+    }
+
+    /// Returns the leader epoch of the last record.
+    #[must_use]
+    pub fn latest_epoch(&self) -> Option<LeaderEpoch> {
+        self.0.state.borrow().epochs.latest().map(|latest| latest.epoch)
+    }
+
+    /// Returns the leader epoch of the record at `offset`.
+    #[must_use]
+    pub fn epoch_at(&self, offset: Offset) -> Option<LeaderEpoch> {
+        let state = self.0.state.borrow();
+        if offset >= state.appended { None } else { state.epochs.epoch_at(offset) }
+    }
+
+    /// Calls `read` with the leader epoch cache.
+    pub fn with_epochs<T>(&self, read: impl FnOnce(&sakia_protocol::epoch_cache::EpochCache) -> T) -> T {
+        read(&self.0.state.borrow().epochs)
+    }
+
+    /// Returns the largest epoch at or below `epoch` and its end offset, as Kafka's OffsetForLeaderEpoch does.
+    ///
+    /// The end offset is capped at the written offset. An epoch that has begun but has no records yet counts as the
+    /// latest.
+    #[must_use]
+    pub fn end_of_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
+        let state = self.0.state.borrow();
+        let latest = state.epochs.latest();
+        let begun = state.begun_epoch.filter(|begun| latest.is_none_or(|latest| latest.epoch < *begun));
+        if begun == Some(epoch) {
+            return Some((epoch, state.stored));
+        }
+        let (found, end) = match state.epochs.end_of(epoch, state.stored) {
+            None if begun.is_some_and(|begun| epoch < begun) => {
+                (latest.map_or(epoch, |latest| latest.epoch), state.stored)
+            }
+            answer => answer?,
+        };
+        Some((found, end.min(state.stored)))
+    }
+
+    /// Starts leadership in `epoch`. The epoch is added to the leader epoch cache on its first append.
+    pub fn begin_epoch(&self, epoch: LeaderEpoch) {
+        let mut state = self.0.state.borrow_mut();
+        assert!(
+            state.epochs.latest().is_none_or(|latest| latest.epoch <= epoch),
+            "new leader epoch must not be below the log's latest epoch"
+        );
+        state.begun_epoch = Some(epoch);
+    }
+
+    /// Appends a producer's batch in leader epoch `epoch`.
+    ///
+    /// This only copies the batch into the tail. The caller must delay the produce response at least until
+    /// `written_offset` reaches the returned `next`.
+    ///
+    /// # Errors
+    /// Returns an [`AppendError`] if the batch is rejected. The log is then unchanged.
+    pub fn append_as_leader(
+        &self,
+        batch: &CheckedBatch,
+        epoch: LeaderEpoch,
+        now_ms: i64,
+    ) -> Result<Appended, AppendError> {
+        self.check_open()?;
+        let settings = self.0.settings.get();
+        let mut state = self.0.state.borrow_mut();
+        assert!(state.begun_epoch.is_none_or(|begun| begun == epoch), "leader must append in the epoch that it began");
+        if batch.len() > usize::try_from(settings.roll.bytes).unwrap_or(usize::MAX) {
+            return Err(AppendError::TooLarge { bytes: batch.len(), segment_bytes: settings.roll.bytes });
+        }
+        let broker_time =
+            |timestamp_ms| (settings.timestamp_type == TimestampType::LogAppendTime).then_some(timestamp_ms);
+        if let Verdict::Duplicate(original) = state.producers.check(batch.header())? {
+            let log_append_time_ms = broker_time(original.timestamp_ms);
+            return Ok(Appended {
+                base: original.base(),
+                next: original.next(),
+                log_append_time_ms,
+                kind: AppendedAs::Duplicate,
+            });
+        }
+        let time = broker_time(now_ms).map_or(StampedTime::FromRecords, StampedTime::AppendedAt);
+        let base = state.appended;
+        let placed = batch.place(base, epoch, time);
+        let around = Surroundings { arena: &self.0.arena, roll: settings.roll, now_ms, now: now() };
+        state.append(placed.header(), placed.header_bytes(), placed.body(), &around).map_err(AppendError::Busy)?;
+        let next = state.appended;
+        drop(state);
+        self.0.appended.ring();
+        Ok(Appended { base, next, log_append_time_ms: broker_time(now_ms), kind: AppendedAs::New })
+    }
+
+    /// Appends replicated batches and returns the new log end offset. The caller must have verified their checksums.
+    ///
+    /// If buffer space runs out midway, only a prefix is appended, and the caller must retry with the rest.
+    ///
+    /// # Errors
+    /// [`LogError::Rejected`] if the batches do not continue the log, or [`LogError::Busy`] if the first batch does not
+    /// fit in memory. [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline. Nothing is
+    /// appended on error.
+    pub fn append_as_follower(&self, batches: &[u8], continuation: Continuation) -> Result<Offset, LogError> {
+        self.check_open()?;
+        let mut state = self.0.state.borrow_mut();
+        check_continues(&state, batches, continuation)?;
+        state.begun_epoch = None;
+        let roll = self.0.settings.get().roll;
+        let around = Surroundings { arena: &self.0.arena, roll, now_ms: wall_clock_ms(), now: now() };
+        let before = state.appended;
+        for batch in walk(batches) {
+            match state.append(&batch.header, batch.head, batch.body, &around) {
+                Ok(()) => {}
+                Err(full) if state.appended == before => return Err(LogError::Busy(full.to_string())),
+                Err(_) => break,
+            }
+        }
+        let end = state.appended;
+        drop(state);
+        self.0.appended.ring();
+        Ok(end)
+    }
+
+    /// Leases in-memory batches starting at the batch boundary `from`, up to `bytes_max` but at least one batch (see
+    /// [`LeasedBatches`]).
+    ///
+    /// Returns `None` if `from` is at the log end or is no longer in memory (see `memory_start`).
+    #[must_use]
+    pub fn lend(&self, from: Offset, bytes_max: usize) -> Option<Lent> {
+        self.0.state.borrow().lend(from, bytes_max)
+    }
+
+    /// Replaces the log's configuration.
+    pub fn change_settings(&self, settings: LogSettings) {
+        self.0.settings.set(settings);
+    }
+
+    /// Returns whether a failed write or sync has taken the log offline (R6).
+    #[must_use]
+    pub fn is_offline(&self) -> bool {
+        matches!(&*self.0.health.borrow(), Health::Offline(_))
+    }
+
+    fn check_open(&self) -> Result<(), LogError> {
+        match &*self.0.health.borrow() {
+            Health::Open => Ok(()),
+            Health::Closed => Err(LogError::Closed),
+            Health::Offline(cause) => Err(LogError::Offline(cause.clone())),
+        }
+    }
+
+    /// Takes the log offline after an I/O failure, so that every later operation fails (R6).
+    fn fail(&self, action: &str, file: &Path, error: &std::io::Error) -> LogError {
+        let remedy = sakia_io::write_remedy(error, &self.0.folder);
+        let cause = format!("{action} of {} failed: {error}{remedy}", file.display());
+        tracing::error!(topic = %self.0.topic, partition = %self.0.key.partition, %cause, "log is offline");
+        *self.0.health.borrow_mut() = Health::Offline(cause.clone());
+        self.0.appended.ring();
+        LogError::Offline(cause)
+    }
+}
+
+/// Validates the offsets and epochs of all batches before any of them is appended.
+fn check_continues(state: &State, batches: &[u8], continuation: Continuation) -> Result<(), LogError> {
+    let mut end = state.appended;
+    let mut latest = state.epochs.latest().map(|latest| latest.epoch);
+    let mut batches_in = walk(batches);
+    for batch in batches_in.by_ref() {
+        let base = batch.header.base_offset;
+        let continues = base == end || (continuation == Continuation::OverGaps && base > end);
+        if !continues {
+            return Err(LogError::Refused(Refusal::NotAtEnd { base, end }));
+        }
+        let epoch = batch.header.leader_epoch;
+        if epoch.is_none() || (epoch < latest && !is_planted(Planted::OldResultApplied)) {
+            return Err(LogError::Refused(Refusal::Epoch { base, epoch, latest }));
+        }
+        latest = epoch;
+        end = batch.header.next_offset();
+    }
+    if batches_in.position() != batches.len() {
+        return Err(LogError::Refused(Refusal::NotWhole { good: batches_in.position() }));
+    }
+    Ok(())
+}

@@ -1,0 +1,480 @@
+//! Producer state of a partition: sequence validation and duplicate detection for idempotent producers.
+//!
+//! This module performs no I/O. A batch is checked before it is copied into the tail and recorded afterwards. The state
+//! is rebuilt from a snapshot (see `snapshot`) and the batch headers after it, so it always equals the result of
+//! replaying the log.
+//!
+//! The rules are the same as in Kafka:
+//! - A retry of one of a producer's last five batches gets the original offsets, once the original is acknowledged
+//!   (R4).
+//! - A batch with an older producer epoch is fenced.
+//! - Sequence numbers are consecutive within an epoch and wrap from 2^31-1 to 0. A new epoch starts at 0.
+//! - An unknown producer may start at any sequence number.
+//!
+//! The state holds at most `PRODUCER_IDS_MAX` producers, each with at most five batches, oldest first.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sakia_protocol::batch::{BatchHeader, BatchProducer};
+use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
+use smallvec::SmallVec;
+
+use crate::limits::{PRODUCER_IDS_MAX, PRODUCER_WINDOW_BATCHES};
+
+/// Metadata of an appended batch, retained for duplicate detection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WrittenBatch {
+    /// The sequence number of the batch's last record.
+    pub last_sequence: i32,
+    /// The offset of the batch's last record.
+    pub last_offset: Offset,
+    /// The last offset minus the base offset.
+    pub offset_delta: OffsetDelta,
+    /// The largest timestamp in the batch (ms).
+    pub timestamp_ms: i64,
+}
+
+impl WrittenBatch {
+    /// Returns the offset of the batch's first record.
+    #[must_use]
+    pub fn base(&self) -> Offset {
+        Offset::new(self.last_offset.get() - self.offset_delta.get())
+    }
+
+    /// Returns the offset after the batch's last record.
+    #[must_use]
+    pub fn next(&self) -> Offset {
+        self.last_offset.next()
+    }
+
+    fn first_sequence(&self) -> i32 {
+        let first = (i64::from(self.last_sequence) - self.offset_delta.get()).rem_euclid(SEQUENCES);
+        i32::try_from(first).expect("a value modulo 2^31 fits in i32")
+    }
+}
+
+/// The state of one producer in one partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Producer {
+    /// The latest producer epoch seen.
+    pub epoch: ProducerEpoch,
+    /// The most recent batches in that epoch, oldest first. Empty after a transaction marker bumps the epoch.
+    pub window: SmallVec<[WrittenBatch; PRODUCER_WINDOW_BATCHES]>,
+    /// The timestamp (ms) of the last batch or marker, which determines when the producer expires.
+    pub last_timestamp_ms: i64,
+    /// The epoch of the transaction coordinator that wrote the last marker, or -1 if there was none.
+    pub coordinator_epoch: i32,
+    /// The first offset of the producer's open transaction, if any.
+    pub open_transaction: Option<Offset>,
+}
+
+impl Producer {
+    fn fresh(epoch: ProducerEpoch) -> Self {
+        let window = SmallVec::new();
+        Self { epoch, window, last_timestamp_ms: -1, coordinator_epoch: -1, open_transaction: None }
+    }
+
+    fn raise_to(&mut self, epoch: ProducerEpoch) {
+        if self.epoch != epoch {
+            self.epoch = epoch;
+            self.window.clear();
+        }
+    }
+
+    fn last_offset(&self) -> Option<Offset> {
+        self.window.last().map(|batch| batch.last_offset)
+    }
+}
+
+/// The outcome of a successful sequence check.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// The batch is new and should be appended.
+    Append,
+    /// The batch is already in the log. The response carries the original's offsets.
+    Duplicate(WrittenBatch),
+}
+
+/// The reason that a batch failed producer state validation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ProducerError {
+    /// The producer epoch is outdated. Maps to `INVALID_PRODUCER_EPOCH` (47).
+    #[error("producer {id} epoch {epoch} is older than the current epoch {newest}")]
+    Fenced {
+        /// The producer that sent the batch.
+        id: ProducerId,
+        /// The producer epoch in the batch.
+        epoch: ProducerEpoch,
+        /// The latest epoch seen for this producer.
+        newest: ProducerEpoch,
+    },
+    /// The sequence number is not the next one. Maps to `OUT_OF_ORDER_SEQUENCE_NUMBER` (45).
+    #[error("out-of-order sequence number for producer {id}: got {sequence}, expected {expected}")]
+    OutOfOrder {
+        /// The producer that sent the batch.
+        id: ProducerId,
+        /// The base sequence of the batch.
+        sequence: i32,
+        /// The next valid sequence number.
+        expected: i32,
+    },
+    /// A producer with an open transaction sent a non-transactional batch. Maps to `INVALID_TXN_STATE` (48).
+    #[error("producer {id} sent a non-transactional batch during an open transaction")]
+    InsideTransaction {
+        /// The producer that sent the batch.
+        id: ProducerId,
+    },
+}
+
+/// Sequence numbers range from 0 to 2^31-1 and then wrap around.
+const SEQUENCES: i64 = 1 << 31;
+
+/// The state of all producers of one partition.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Producers {
+    entries: BTreeMap<ProducerId, Producer>,
+    /// The first offsets of open transactions, kept sorted because every fetch needs the smallest.
+    open: BTreeSet<Offset>,
+}
+
+impl Producers {
+    /// Validates a batch's producer epoch and sequence number without modifying the state.
+    ///
+    /// # Errors
+    /// Returns a [`ProducerError`] if the batch must be rejected.
+    pub fn check(&self, batch: &BatchHeader) -> Result<Verdict, ProducerError> {
+        let Some(BatchProducer { id, epoch, base_sequence: Some(sequence) }) = batch.producer else {
+            return Ok(Verdict::Append);
+        };
+        let Some(known) = self.entries.get(&id) else { return Ok(Verdict::Append) };
+        if epoch < known.epoch {
+            return Err(ProducerError::Fenced { id, epoch, newest: known.epoch });
+        }
+        if epoch > known.epoch {
+            return in_order(id, sequence, 0);
+        }
+        let last_sequence = last_sequence(sequence, batch.last_offset_delta);
+        let repeated = |old: &&WrittenBatch| old.first_sequence() == sequence && old.last_sequence == last_sequence;
+        if let Some(original) = known.window.iter().find(repeated) {
+            return Ok(Verdict::Duplicate(*original));
+        }
+        if known.open_transaction.is_some() && !batch.attributes.is_transactional() {
+            return Err(ProducerError::InsideTransaction { id });
+        }
+        let expected = known.window.last().map_or(0, |last| last_sequence_next(last.last_sequence));
+        in_order(id, sequence, expected)
+    }
+
+    /// Returns whether this base sequence, or a later one, has been recorded for the producer in the same epoch.
+    #[must_use]
+    pub fn is_past(&self, producer: BatchProducer) -> bool {
+        let known = self.entries.get(&producer.id).filter(|known| known.epoch == producer.epoch);
+        let last = known.and_then(|known| known.window.last()).map(|last| last.last_sequence);
+        last.zip(producer.base_sequence).is_some_and(|(last, sequence)| is_at_or_after(last, sequence))
+    }
+
+    /// Records an appended batch with its final offsets. Replicated and replayed batches are recorded without
+    /// validation, because the log is authoritative.
+    pub fn record(&mut self, batch: &BatchHeader) {
+        let Some(producer) = batch.producer else { return };
+        if batch.attributes.is_control() {
+            self.record_marker(batch, producer);
+            return;
+        }
+        let Some(sequence) = producer.base_sequence else { return };
+        self.make_room(producer.id);
+        let entry = self.entries.entry(producer.id).or_insert_with(|| Producer::fresh(producer.epoch));
+        entry.raise_to(producer.epoch);
+        if let Some(last) = entry.last_offset() {
+            assert!(last < batch.base_offset, "producer batches must be recorded in log order");
+        }
+        if entry.window.len() == PRODUCER_WINDOW_BATCHES {
+            entry.window.remove(0);
+        }
+        entry.window.push(WrittenBatch {
+            last_sequence: last_sequence(sequence, batch.last_offset_delta),
+            last_offset: batch.last_offset(),
+            offset_delta: batch.last_offset_delta,
+            timestamp_ms: batch.max_timestamp_ms,
+        });
+        entry.last_timestamp_ms = batch.max_timestamp_ms;
+        if batch.attributes.is_transactional() {
+            self.open.insert(*entry.open_transaction.get_or_insert(batch.base_offset));
+        }
+    }
+
+    fn record_marker(&mut self, batch: &BatchHeader, producer: BatchProducer) {
+        self.make_room(producer.id);
+        let entry = self.entries.entry(producer.id).or_insert_with(|| Producer::fresh(producer.epoch));
+        entry.raise_to(producer.epoch);
+        if let Some(first) = entry.open_transaction.take() {
+            self.open.remove(&first);
+        }
+        entry.last_timestamp_ms = batch.max_timestamp_ms;
+    }
+
+    /// Removes producers whose last record is older than `after_ms` and that have no open transaction.
+    ///
+    /// A producer that appended at or above offset `recent` is kept regardless of its timestamps, because it may still
+    /// retry.
+    pub fn expire(&mut self, now_ms: i64, after_ms: i64, recent: Offset) {
+        self.entries.retain(|_, producer| {
+            producer.open_transaction.is_some()
+                || producer.last_offset().is_some_and(|last| last >= recent)
+                || now_ms.saturating_sub(producer.last_timestamp_ms) < after_ms
+        });
+    }
+
+    /// Removes producers whose last batch is below `start`, as a replay from `start` would.
+    ///
+    /// This is called only during recovery. A running leader keeps such producers so that it still detects their
+    /// retries.
+    pub fn forget_below(&mut self, start: Offset) {
+        self.entries.retain(|_, producer| {
+            producer.open_transaction.is_some() || producer.last_offset().is_none_or(|last| last >= start)
+        });
+    }
+
+    /// Returns the first offset of the oldest open transaction, which is an upper bound for the last stable offset.
+    #[must_use]
+    pub fn first_open_transaction(&self) -> Option<Offset> {
+        self.open.first().copied()
+    }
+
+    /// Returns the state of one producer.
+    #[must_use]
+    pub fn producer(&self, id: ProducerId) -> Option<&Producer> {
+        self.entries.get(&id)
+    }
+
+    /// Iterates over all producers in id order.
+    pub fn iter(&self) -> impl Iterator<Item = (ProducerId, &Producer)> {
+        self.entries.iter().map(|(id, producer)| (*id, producer))
+    }
+
+    /// Returns the number of tracked producers.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Returns whether no producers are tracked.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Restores one snapshot entry, which holds a producer and one of its batches. Returns `false` if the batch cannot
+    /// follow those already restored for that producer.
+    pub(super) fn restore(&mut self, id: ProducerId, mut producer: Producer) -> bool {
+        if let Some(before) = self.remove(id) {
+            let rises = before.epoch == producer.epoch && before.last_offset() < producer.last_offset();
+            if !rises || before.window.len() == PRODUCER_WINDOW_BATCHES {
+                return false;
+            }
+            producer.window.insert_many(0, before.window);
+        }
+        self.open.extend(producer.open_transaction);
+        self.entries.insert(id, producer);
+        true
+    }
+
+    fn remove(&mut self, id: ProducerId) -> Option<Producer> {
+        let producer = self.entries.remove(&id)?;
+        if let Some(first) = &producer.open_transaction {
+            self.open.remove(first);
+        }
+        Some(producer)
+    }
+
+    /// Evicts the least recently active eighth of the producers when the limit is reached. Evicting in bulk amortizes
+    /// the sort.
+    fn make_room(&mut self, newcomer: ProducerId) {
+        if self.entries.len() < PRODUCER_IDS_MAX || self.entries.contains_key(&newcomer) {
+            return;
+        }
+        let mut by_age: Vec<(i64, ProducerId)> =
+            self.entries.iter().map(|(id, producer)| (producer.last_timestamp_ms, *id)).collect();
+        by_age.sort_unstable();
+        for (_, id) in by_age.iter().take(PRODUCER_IDS_MAX / 8) {
+            self.remove(*id);
+        }
+    }
+}
+
+fn in_order(id: ProducerId, sequence: i32, expected: i32) -> Result<Verdict, ProducerError> {
+    if sequence == expected { Ok(Verdict::Append) } else { Err(ProducerError::OutOfOrder { id, sequence, expected }) }
+}
+
+fn last_sequence(first: i32, offset_delta: OffsetDelta) -> i32 {
+    let last = (i64::from(first) + offset_delta.get()).rem_euclid(SEQUENCES);
+    i32::try_from(last).expect("a value modulo 2^31 fits in i32")
+}
+
+fn last_sequence_next(last: i32) -> i32 {
+    last_sequence(last, OffsetDelta::new(1))
+}
+
+/// Returns whether `sequence` equals or follows `other`. Sequence numbers wrap, so a number that is ahead by half the
+/// range or more counts as earlier.
+pub fn is_at_or_after(sequence: i32, other: i32) -> bool {
+    (i64::from(sequence) - i64::from(other)).rem_euclid(SEQUENCES) < SEQUENCES / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_protocol::batch::Attributes;
+    use sakia_protocol::ids::LeaderEpoch;
+
+    use super::*;
+
+    fn batch(id: i64, epoch: i16, sequence: i32, records: i64, base: i64) -> BatchHeader {
+        BatchHeader {
+            base_offset: Offset::new(base),
+            len: 100,
+            leader_epoch: Some(LeaderEpoch::ZERO),
+            crc: 0,
+            attributes: Attributes::default(),
+            last_offset_delta: OffsetDelta::new(records - 1),
+            base_timestamp_ms: 7,
+            max_timestamp_ms: base,
+            producer: Some(BatchProducer {
+                id: ProducerId::new(id),
+                epoch: ProducerEpoch::new(epoch),
+                base_sequence: Some(sequence),
+            }),
+            record_count: u32::try_from(records).unwrap(),
+        }
+    }
+
+    /// Returns the state after ten batches of ten records: sequences 0..100 at offsets 1000..1100, in epoch 3.
+    fn ten() -> Producers {
+        let mut producers = Producers::default();
+        for number in 0..10 {
+            producers.record(&batch(5, 3, number * 10, 10, 1000 + i64::from(number) * 10));
+        }
+        producers
+    }
+
+    fn code(answer: Result<Verdict, ProducerError>) -> i16 {
+        match answer {
+            Ok(_) => 0,
+            Err(ProducerError::OutOfOrder { .. }) => 45,
+            Err(ProducerError::Fenced { .. }) => 47,
+            Err(ProducerError::InsideTransaction { .. }) => 48,
+        }
+    }
+
+    #[test]
+    fn epoch_and_sequence_validation_matches_kafka() {
+        let cases = [
+            ("the next sequence", batch(5, 3, 100, 4, 0), 0),
+            ("a gap", batch(5, 3, 101, 4, 0), 45),
+            ("older than the window", batch(5, 3, 40, 10, 0), 45),
+            ("part of a batch in the window", batch(5, 3, 90, 5, 0), 45),
+            ("an old epoch", batch(5, 2, 100, 1, 0), 47),
+            ("an old epoch at zero", batch(5, 2, 0, 1, 0), 47),
+            ("a new epoch at zero", batch(5, 4, 0, 1, 0), 0),
+            ("a new epoch elsewhere", batch(5, 4, 100, 1, 0), 45),
+            ("an unknown producer at any sequence", batch(6, 0, 30, 1, 0), 0),
+        ];
+        for (what, batch, expected) in cases {
+            assert_eq!(code(ten().check(&batch)), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn last_five_batches_are_detected_as_duplicates() {
+        for number in 5..10 {
+            let again = ten().check(&batch(5, 3, number * 10, 10, 0)).unwrap();
+            let Verdict::Duplicate(original) = again else { panic!("{number} is a duplicate") };
+            assert_eq!(original.base(), Offset::new(1000 + i64::from(number) * 10));
+            assert_eq!(original.next(), Offset::new(1010 + i64::from(number) * 10));
+        }
+    }
+
+    #[test]
+    fn has_sequence_covers_only_recorded_sequences() {
+        let sent = |epoch, sequence| batch(5, epoch, sequence, 1, 0).producer.unwrap();
+        let past = [sent(3, 0), sent(3, 95), sent(3, 99), sent(3, 100), sent(4, 0)].map(|sent| ten().is_past(sent));
+        assert_eq!(past, [true, true, true, false, false]);
+    }
+
+    #[test]
+    fn batch_without_producer_id_is_always_appended() {
+        let mut plain = batch(5, 3, 7, 1, 0);
+        plain.producer = None;
+        assert_eq!(ten().check(&plain), Ok(Verdict::Append));
+    }
+
+    #[test]
+    fn sequence_numbers_wrap_to_zero() {
+        let mut producers = Producers::default();
+        producers.record(&batch(5, 0, i32::MAX - 4, 5, 10));
+        assert_eq!(code(producers.check(&batch(5, 0, 0, 1, 0))), 0);
+        assert_eq!(code(producers.check(&batch(5, 0, i32::MAX, 1, 0))), 45);
+
+        let mut inside = Producers::default();
+        inside.record(&batch(5, 0, i32::MAX - 1, 5, 10));
+        assert_eq!(code(inside.check(&batch(5, 0, 3, 1, 0))), 0);
+        let again = inside.check(&batch(5, 0, i32::MAX - 1, 5, 0)).unwrap();
+        assert!(matches!(again, Verdict::Duplicate(original) if original.base() == Offset::new(10)));
+    }
+
+    #[test]
+    fn epoch_bump_clears_retained_batches() {
+        let mut producers = ten();
+        producers.record(&batch(5, 4, 0, 10, 1100));
+        assert_eq!(code(producers.check(&batch(5, 4, 90, 10, 0))), 45);
+        assert_eq!(code(producers.check(&batch(5, 4, 10, 1, 0))), 0);
+        assert_eq!(code(producers.check(&batch(5, 3, 90, 10, 0))), 47);
+    }
+
+    #[test]
+    fn non_transactional_batch_is_rejected_during_transaction() {
+        let mut producers = Producers::default();
+        let mut first = batch(5, 0, 0, 1, 10);
+        first.attributes = first.attributes.with_transactional();
+        producers.record(&first);
+        assert_eq!(producers.first_open_transaction(), Some(Offset::new(10)));
+        assert_eq!(code(producers.check(&batch(5, 0, 1, 1, 0))), 48);
+
+        let mut marker = batch(5, 0, 0, 1, 11);
+        marker.attributes = marker.attributes.with_transactional().with_control();
+        marker.producer = marker.producer.map(|producer| BatchProducer { base_sequence: None, ..producer });
+        producers.record(&marker);
+        assert_eq!(producers.first_open_transaction(), None);
+        assert_eq!(code(producers.check(&batch(5, 0, 1, 1, 0))), 0);
+    }
+
+    #[test]
+    fn expired_producer_may_restart_at_any_sequence() {
+        let mut producers = ten();
+        producers.expire(1090 + 86_399_999, 86_400_000, Offset::new(i64::MAX));
+        assert_eq!(producers.len(), 1);
+        producers.expire(1090 + 86_400_000, 86_400_000, Offset::new(i64::MAX));
+        assert!(producers.is_empty());
+        assert_eq!(code(producers.check(&batch(5, 3, 77, 1, 0))), 0);
+    }
+
+    #[test]
+    fn producers_below_log_start_offset_are_removed() {
+        let mut producers = ten();
+        producers.forget_below(Offset::new(1099));
+        assert_eq!(producers.len(), 1);
+        producers.forget_below(Offset::new(1100));
+        assert!(producers.is_empty());
+    }
+
+    #[test]
+    fn least_recently_active_producers_are_evicted_at_limit() {
+        let mut producers = Producers::default();
+        let bound = i64::try_from(PRODUCER_IDS_MAX).unwrap();
+        for id in 0..=bound {
+            producers.record(&batch(id, 0, 0, 1, id));
+        }
+        assert!(producers.len() <= PRODUCER_IDS_MAX);
+        assert!(producers.producer(ProducerId::new(0)).is_none());
+        assert!(producers.producer(ProducerId::new(bound)).is_some());
+    }
+}

@@ -1,0 +1,555 @@
+//! The read path, which returns whole batches from the in-memory tail or from disk.
+//!
+//! A read starts at the batch that contains the requested offset, or at the next batch if compaction left a gap. Tail
+//! reads lease the chunk without copying. Disk reads take one index lookup and one read per step.
+//!
+//! Nothing at or above the written offset is returned (R1), and a read that overlaps a truncation is restarted.
+//! Corruption affects only nearby offsets: earlier batches are still returned, and reading resumes at the next index
+//! entry. Cancelling a read is safe and at most leaves a file open.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::{File, OpenOptions, fs, now};
+use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
+use sakia_protocol::ids::Offset;
+
+use crate::index::{IndexDamage, SegmentIndex};
+use crate::limits::{INDEX_INTERVAL_BYTES, SCAN_BYTES, SETTLED_SEGMENTS_OPEN_MAX};
+use crate::segment::{FileKind, Position, Stage, indexed};
+use crate::state::State;
+use crate::{Log, LogError};
+
+/// Whether to return the first batch even if it exceeds the size limit (KIP-74).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AtLeastOne {
+    /// Return it, so that a consumer with a small limit makes progress.
+    Yes,
+    /// Enforce the limit, because another partition in the fetch has already returned data.
+    No,
+}
+
+/// The batches returned by a read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LogRead {
+    /// Whole batches, in consecutive buffers. The first batch may start below the requested offset.
+    pub bytes: Vec<Bytes>,
+    /// The offset after the last batch, or the requested offset if the read is empty.
+    pub next: Offset,
+}
+
+impl LogRead {
+    /// Returns the base offset of the first batch, which may be below the requested offset, or `None` if the read is
+    /// empty.
+    #[must_use]
+    pub fn base(&self) -> Option<Offset> {
+        self.bytes.first().and_then(|bytes| BatchHeader::parse(bytes).ok()).map(|batch| batch.base_offset)
+    }
+
+    /// Returns the total size of all buffers in bytes.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.bytes.iter().map(Bytes::len).sum()
+    }
+
+    /// Returns whether the read contains no batches.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+}
+
+/// The source of the next buffer of a read.
+enum Source {
+    Memory(Bytes),
+    Disk { segment: Offset },
+    End,
+}
+
+/// The offset range and size limit of a read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Wanted {
+    from: Offset,
+    below: Offset,
+    bytes_max: usize,
+    at_least_one: AtLeastOne,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+struct Selection {
+    range: Range<usize>,
+    next: Offset,
+    stop: Stop,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Stop {
+    /// The offset limit or size limit was reached.
+    Bound,
+    /// The whole buffer was consumed.
+    Exhausted,
+    /// The buffer ends inside the batch at position `at`, which needs at least `need` bytes.
+    Torn { at: usize, need: usize },
+    /// The data at position `at` is not a batch, or has offsets that do not belong there.
+    Damaged { at: usize, what: String },
+}
+
+impl Log {
+    /// Reads whole batches, from the one that contains `from` to the last that ends at or below `below`, up to
+    /// `bytes_max`.
+    ///
+    /// `at_least_one` decides whether an oversized first batch is returned. A read at the end of the log is empty.
+    ///
+    /// # Errors
+    /// - [`LogError::OutOfRange`] if `from` is below the log start offset or above the log end offset.
+    /// - [`LogError::InTieredStorage`] if `from` is below the first local segment.
+    /// - [`LogError::Corrupt`] or [`LogError::Unreadable`] if the first batch cannot be read.
+    /// - [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
+    pub async fn read(
+        &self,
+        from: Offset,
+        below: Offset,
+        bytes_max: usize,
+        at_least_one: AtLeastOne,
+    ) -> Result<LogRead, LogError> {
+        loop {
+            let cuts = self.0.state.borrow().cuts;
+            let wanted = Wanted { from, below, bytes_max, at_least_one };
+            if let Some(read) = self.read_once(wanted, cuts).await? {
+                return Ok(read);
+            }
+        }
+    }
+
+    /// Returns whether a read from this offset would go to disk.
+    #[must_use]
+    pub fn is_cold(&self, from: Offset) -> bool {
+        from < self.stored() && !self.0.state.borrow().tail.holds(from)
+    }
+
+    /// Attempts a read. Returns `None` if the log was truncated concurrently.
+    async fn read_once(&self, mut wanted: Wanted, cuts: u64) -> Result<Option<LogRead>, LogError> {
+        let mut read = LogRead { bytes: Vec::new(), next: wanted.from };
+        // If a segment ends in an offset gap, the read continues in the next segment with the same start offset.
+        let mut segment = None;
+        loop {
+            self.check_open()?;
+            wanted.below = wanted.below.min(self.stored());
+            let source = plan(&self.0.state.borrow(), wanted, segment)?;
+            let (bytes, selection) = match source {
+                Source::End => return Ok(Some(read)),
+                Source::Memory(bytes) => {
+                    let selection = select(&bytes, wanted, &(Offset::ZERO..Offset::new(i64::MAX)));
+                    assert!(!matches!(selection.stop, Stop::Damaged { .. }), "tail must contain only whole batches");
+                    (bytes, selection)
+                }
+                Source::Disk { segment: base } => {
+                    let found = self.read_segment(base, wanted).await;
+                    if self.0.state.borrow().cuts != cuts {
+                        return Ok(None);
+                    }
+                    let found = match found {
+                        // Return the valid batches read so far. The next read starts at the bad data and gets the
+                        // error.
+                        Err(LogError::Damaged { .. } | LogError::Unreadable { .. }) if !read.is_empty() => {
+                            return Ok(Some(read));
+                        }
+                        found => found?,
+                    };
+                    segment = self.0.state.borrow().next_segment(base);
+                    match found {
+                        Some(found) => found,
+                        None if segment.is_some() => continue,
+                        None => return Ok(Some(read)),
+                    }
+                }
+            };
+            let took = selection.range.len();
+            if took > 0 {
+                read.bytes.push(bytes.slice(selection.range));
+                read.next = selection.next;
+                wanted.from = selection.next;
+                wanted.bytes_max = wanted.bytes_max.saturating_sub(took);
+                wanted.at_least_one = AtLeastOne::No;
+                // Look up the segment by offset again, since the next batch may be in the same one.
+                segment = None;
+            }
+            if selection.stop == Stop::Bound || (took == 0 && segment.is_none()) || wanted.bytes_max == 0 {
+                return Ok(Some(read));
+            }
+        }
+    }
+
+    /// Reads batches from one segment file. Returns `None` if no batch in it ends after the requested offset.
+    async fn read_segment(&self, base: Offset, wanted: Wanted) -> Result<Option<(Bytes, Selection)>, LogError> {
+        let file = self.readable(base).await?;
+        let (start, limit, offsets) = {
+            let state = self.0.state.borrow();
+            let index = state.segment(base).and_then(|segment| segment.index.as_ref());
+            let start = index.map_or(0, |index| index.position_before(wanted.from));
+            let end = state.next_segment(base).unwrap_or(state.appended);
+            (Position::new(start), state.stored_end(base), base..end)
+        };
+        if start >= limit {
+            return Ok(None);
+        }
+        let ahead = usize::try_from(INDEX_INTERVAL_BYTES).expect("u32 fits in usize") * 2;
+        let mut at = start;
+        let mut len = wanted.bytes_max.min(SCAN_BYTES).saturating_add(ahead);
+        // Corruption that was skipped. The batch after it is usable only if it starts at or below the requested offset.
+        let mut stepped_over: Option<(Position, String)> = None;
+        loop {
+            let asked = len.min(limit.since(at));
+            let bytes = file.read(at.in_file(), asked).await.map_err(|error| self.unreadable(base, &error))?;
+            if let Some((damage, what)) = stepped_over.take()
+                && !BatchHeader::parse(&bytes).is_ok_and(|batch| batch.base_offset <= wanted.from)
+            {
+                return Err(self.damaged(base, damage, &what));
+            }
+            let selection = select(&bytes, wanted, &offsets);
+            if !selection.range.is_empty() {
+                return Ok(Some((bytes, selection)));
+            }
+            let (damage, what) = match selection.stop {
+                Stop::Bound => return Ok(Some((bytes, selection))),
+                Stop::Damaged { at: rotten, what } => (at.advance(rotten), what),
+                _ if bytes.len() < asked => (at.advance(bytes.len()), "unexpected end of file".to_owned()),
+                // A corrupt length field points past the segment, possibly beyond the range of `Position`.
+                Stop::Torn { at: torn, .. } if torn > limit.since(at) => {
+                    (at, "batch extends past the end of the segment".to_owned())
+                }
+                // The batch is not fully in the buffer, so read again from its start.
+                Stop::Torn { at: torn, need } => {
+                    let next = at.advance(torn);
+                    if next == limit {
+                        return Ok(None);
+                    }
+                    if next.in_file() + u64::try_from(need).unwrap_or(u64::MAX) <= limit.in_file() {
+                        len = need.max(len);
+                        at = next;
+                        continue;
+                    }
+                    (next, "batch extends past the end of the segment".to_owned())
+                }
+                Stop::Exhausted => {
+                    at = at.advance(bytes.len());
+                    if at >= limit {
+                        return Ok(None);
+                    }
+                    continue;
+                }
+            };
+            match self.entry_behind(base, damage).filter(|next| *next < limit) {
+                Some(next) => at = next,
+                None => return Err(self.damaged(base, damage, &what)),
+            }
+            stepped_over = Some((damage, what));
+        }
+    }
+
+    /// Returns the first indexed batch position after `position`.
+    fn entry_behind(&self, base: Offset, position: Position) -> Option<Position> {
+        let state = self.0.state.borrow();
+        let index = state.segment(base)?.index.as_ref()?;
+        index.position_behind(position.get()).map(Position::new)
+    }
+
+    pub(super) async fn read_bytes(
+        &self,
+        file: &File,
+        base: Offset,
+        at: Position,
+        len: usize,
+    ) -> Result<Bytes, LogError> {
+        let bytes = file.read(at.in_file(), len).await.map_err(|error| self.unreadable(base, &error))?;
+        if bytes.len() < len {
+            return Err(self.damaged(base, at.advance(bytes.len()), "unexpected end of file"));
+        }
+        Ok(bytes)
+    }
+
+    /// Returns a segment's open file and ensures that its index is loaded.
+    pub(super) async fn readable(&self, base: Offset) -> Result<File, LogError> {
+        let file = match self.file_of(base)? {
+            Some(file) => file,
+            None => self.open_segment(base).await?,
+        };
+        let indexed = self.0.state.borrow().segment(base).is_some_and(|segment| segment.index.is_some());
+        if !indexed {
+            self.load_index(base, &file).await?;
+        }
+        self.touch(base);
+        Ok(file)
+    }
+
+    fn file_of(&self, base: Offset) -> Result<Option<File>, LogError> {
+        let state = self.0.state.borrow();
+        match state.segment(base) {
+            Some(segment) => Ok(segment.file.clone()),
+            None => Err(LogError::OutOfRange { asked: base, start: state.start, end: state.appended }),
+        }
+    }
+
+    async fn open_segment(&self, base: Offset) -> Result<File, LogError> {
+        let options = OpenOptions { create: false, direct: true, write: true };
+        let opened =
+            File::open(&self.segment_path(base), options).await.map_err(|error| self.unreadable(base, &error))?;
+        let mut state = self.0.state.borrow_mut();
+        if let Some(segment) = state.segment_mut(base) {
+            return Ok(segment.file.get_or_insert(opened).clone());
+        }
+        Ok(opened)
+    }
+
+    /// Loads the indexes of a finalized segment, rebuilding them if they are missing or corrupt.
+    async fn load_index(&self, base: Offset, file: &File) -> Result<(), LogError> {
+        let end = self.0.state.borrow().segment(base).map_or(Position::ZERO, |segment| segment.end);
+        let read = read_index(&self.0.folder, base, end).await.map_err(|error| self.unreadable(base, &error))?;
+        let index = match read {
+            Some(index) => index,
+            None => {
+                let (rebuilt, damage) = self.rebuild_index(base, file, end).await?;
+                // An index that stops at corruption serves the batches before it, but is not persisted.
+                if damage.is_none() {
+                    write_index(&self.0.folder, base, &rebuilt)
+                        .await
+                        .map_err(|error| self.fail("write of the index", &self.segment_path(base), &error))?;
+                }
+                rebuilt
+            }
+        };
+        if let Some(segment) = self.0.state.borrow_mut().segment_mut(base) {
+            segment.max_timestamp = index.max_timestamp();
+            segment.max_timestamp_known = true;
+            if segment.index.is_none() {
+                segment.index = Some(index);
+            }
+        }
+        Ok(())
+    }
+
+    /// Rebuilds a segment's index by scanning its batches. The scan stops at the first corruption, which is also
+    /// returned.
+    async fn rebuild_index(
+        &self,
+        base: Offset,
+        file: &File,
+        end: Position,
+    ) -> Result<(SegmentIndex, Option<LogError>), LogError> {
+        let mut index = SegmentIndex::new(base);
+        let mut at = Position::ZERO;
+        let mut len = SCAN_BYTES;
+        let mut offsets = {
+            let state = self.0.state.borrow();
+            base..state.next_segment(base).unwrap_or(state.appended)
+        };
+        while at < end {
+            let bytes = match self.read_bytes(file, base, at, len.min(end.since(at))).await {
+                Err(damage @ LogError::Damaged { .. }) => return Ok((index, Some(damage))),
+                bytes => bytes?,
+            };
+            let mut taken = 0;
+            while let Some(rest) = bytes.get(taken..).filter(|rest| rest.len() >= HEADER_LEN) {
+                let batch = match placed(rest, &offsets) {
+                    Ok(batch) => batch,
+                    Err(what) => return Ok((index, Some(self.damaged(base, at.advance(taken), &what)))),
+                };
+                if batch.len > rest.len() {
+                    len = len.max(batch.len);
+                    break;
+                }
+                offsets.start = batch.next_offset();
+                index.add(indexed(&batch, at.advance(taken)));
+                taken += batch.len;
+            }
+            if taken == 0 && bytes.len() == end.since(at) {
+                let damage = self.damaged(base, at, "batch extends past the end of the segment");
+                return Ok((index, Some(damage)));
+            }
+            at = at.advance(taken);
+        }
+        Ok((index, None))
+    }
+
+    /// Marks a finalized segment as recently used, and closes the least recently used one if too many are open.
+    pub(super) fn touch(&self, base: Offset) {
+        let mut state = self.0.state.borrow_mut();
+        if state.segment(base).is_none_or(|segment| segment.stage != Stage::Settled) {
+            return;
+        }
+        state.open_settled.retain(|open| *open != base);
+        state.open_settled.push_back(base);
+        if state.open_settled.len() > SETTLED_SEGMENTS_OPEN_MAX
+            && let Some(oldest) = state.open_settled.pop_front()
+            && let Some(segment) = state.segment_mut(oldest)
+        {
+            segment.file = None;
+            segment.index = None;
+        }
+    }
+
+    pub(super) fn segment_path(&self, base: Offset) -> PathBuf {
+        FileKind::Log.path(&self.0.folder, base)
+    }
+
+    fn unreadable(&self, base: Offset, error: &io::Error) -> LogError {
+        LogError::Unreadable { file: self.segment_path(base), what: error.to_string() }
+    }
+
+    pub(super) fn damaged(&self, base: Offset, at: Position, what: &str) -> LogError {
+        let file = self.segment_path(base);
+        if self.0.damage_told.borrow_mut().is_due((base, at.get()), now().as_duration()) {
+            tracing::error!(file = %file.display(), position = at.get(), what, "detected corruption in log segment");
+        }
+        LogError::Damaged { file, position: at.in_file(), what: what.to_owned() }
+    }
+}
+
+/// Reads a segment's index files. Returns `None` and logs a warning if they are missing or corrupt.
+pub(super) async fn read_index(
+    folder: &std::path::Path,
+    base: Offset,
+    end: Position,
+) -> io::Result<Option<SegmentIndex>> {
+    let path = FileKind::OffsetIndex.path(folder, base);
+    let mut files = Vec::with_capacity(2);
+    for kind in [FileKind::OffsetIndex, FileKind::TimeIndex] {
+        match fs::read_file(&kind.path(folder, base)).await {
+            Ok(bytes) => files.push(bytes),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                tracing::warn!(file = %kind.path(folder, base).display(), "index file is missing; rebuilding it");
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    match SegmentIndex::decode(base, end.get(), &files[0], &files[1]) {
+        Ok(index) => Ok(Some(index)),
+        // An empty index is valid for a segment with one large batch but can also follow a power loss, so rebuild it
+        // silently.
+        Err(IndexDamage::Empty) => Ok(None),
+        Err(damage) => {
+            tracing::warn!(file = %path.display(), %damage, "index file is corrupt; rebuilding it");
+            Ok(None)
+        }
+    }
+}
+
+/// Atomically replaces each of a segment's index files.
+pub(super) async fn write_index(folder: &std::path::Path, base: Offset, index: &SegmentIndex) -> io::Result<()> {
+    fs::replace_file(&FileKind::OffsetIndex.path(folder, base), index.encode_offsets()).await?;
+    fs::replace_file(&FileKind::TimeIndex.path(folder, base), index.encode_times()).await
+}
+
+/// Chooses whether the next buffer is read from the tail or from a segment file.
+fn plan(state: &State, wanted: Wanted, segment: Option<Offset>) -> Result<Source, LogError> {
+    let Wanted { from, below, .. } = wanted;
+    if from < state.start || from > state.appended {
+        return Err(LogError::OutOfRange { asked: from, start: state.start, end: state.appended });
+    }
+    let local_start = state.segments.front().expect("a log has an active segment").base;
+    if from < local_start {
+        return Err(LogError::InTier { asked: from, local_start });
+    }
+    if from >= below {
+        return Ok(Source::End);
+    }
+    if let Some(held) = state.tail.held(from) {
+        let skipped = state.position_in(held.segment, held.position, &held.bytes, from);
+        return Ok(Source::Memory(held.bytes.slice(skipped..)));
+    }
+    let base = segment.unwrap_or_else(|| state.segment_at(from).base);
+    Ok(Source::Disk { segment: base })
+}
+
+/// Selects the batches in `bytes` that satisfy the read. `bytes` must start at a batch boundary, and batch offsets must
+/// increase within `offsets`.
+fn select(bytes: &[u8], wanted: Wanted, offsets: &Range<Offset>) -> Selection {
+    let mut at = 0;
+    let mut taken = 0..0;
+    let mut next = wanted.from;
+    let mut floor = offsets.start;
+    let stop = loop {
+        let rest = &bytes[at..];
+        if rest.is_empty() {
+            break Stop::Exhausted;
+        }
+        if rest.len() < HEADER_LEN {
+            break Stop::Torn { at, need: HEADER_LEN };
+        }
+        let batch = match placed(rest, &(floor..offsets.end)) {
+            Ok(batch) => batch,
+            Err(what) => break Stop::Damaged { at, what },
+        };
+        floor = batch.next_offset();
+        if batch.last_offset() < wanted.from {
+            at += batch.len;
+            if at > bytes.len() {
+                break Stop::Torn { at, need: HEADER_LEN };
+            }
+            taken = at..at;
+            continue;
+        }
+        let fits = taken.len() + batch.len <= wanted.bytes_max;
+        let allowed = fits || (taken.is_empty() && wanted.at_least_one == AtLeastOne::Yes);
+        if batch.next_offset() > wanted.below || !allowed {
+            break Stop::Bound;
+        }
+        if batch.len > rest.len() {
+            break Stop::Torn { at, need: batch.len };
+        }
+        at += batch.len;
+        taken.end = at;
+        next = batch.next_offset();
+    };
+    Selection { range: taken, next, stop }
+}
+
+/// Parses the first batch header in `bytes` and checks that the batch is within `offsets`. The checksum does not cover
+/// the base offset, and a corrupt base offset would hide all later batches.
+fn placed(bytes: &[u8], offsets: &Range<Offset>) -> Result<BatchHeader, String> {
+    let batch = BatchHeader::parse(bytes).map_err(|error| error.to_string())?;
+    if batch.base_offset < offsets.start || batch.next_offset() > offsets.end {
+        return Err(format!("batch has unexpected base offset {}", batch.base_offset));
+    }
+    Ok(batch)
+}
+
+/// Limits corruption messages to one per location every ten minutes.
+#[derive(Default)]
+pub(super) struct DamageTold(BTreeMap<(Offset, u32), Duration>);
+
+impl DamageTold {
+    const EVERY: Duration = Duration::from_mins(10);
+    /// The maximum number of tracked locations. Further locations are not logged until an entry expires.
+    const PLACES_MAX: usize = 16;
+
+    fn is_due(&mut self, place: (Offset, u32), now: Duration) -> bool {
+        self.0.retain(|_, told| now < *told + Self::EVERY);
+        let is_due = !self.0.contains_key(&place) && self.0.len() < Self::PLACES_MAX;
+        if is_due {
+            self.0.insert(place, now);
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corruption_messages_are_rate_limited_per_location() {
+        let mut told = DamageTold::default();
+        let at = |minutes| Duration::from_mins(minutes);
+        let place = |position| (Offset::ZERO, position);
+        let lines: Vec<u64> = (0..25).filter(|minute| told.is_due(place(7), at(*minute))).collect();
+        assert_eq!(lines, [0, 10, 20]);
+        assert!(told.is_due(place(8), at(25)), "a different location is logged");
+        assert_eq!((100..200).filter(|position| told.is_due(place(*position), at(26))).count(), 14);
+    }
+}

@@ -1,0 +1,147 @@
+//! Offset lookup by timestamp, for ListOffsets.
+//!
+//! The search picks a segment by its largest timestamp, consults the time index, scans the batches from there, and
+//! finally scans the records of one batch. Decompression is size-limited.
+
+use sakia_protocol::batch::{BatchRecords, headers};
+use sakia_protocol::ids::Offset;
+
+use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES};
+use crate::{AtLeastOne, Log, LogError};
+
+/// The record that a timestamp search looks for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TimestampQuery {
+    /// The first record with a timestamp (ms) at or after this one.
+    At(i64),
+    /// The first record with the largest timestamp in the log.
+    Max,
+}
+
+impl Log {
+    /// Returns the timestamp (ms) and offset of the matching record between the log start offset and `below`, if any.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Log::read`].
+    pub async fn offset_for_timestamp(
+        &self,
+        query: TimestampQuery,
+        below: Offset,
+    ) -> Result<Option<(i64, Offset)>, LogError> {
+        match query {
+            TimestampQuery::At(timestamp_ms) => self.first_at_or_after(timestamp_ms, below).await,
+            TimestampQuery::Max => self.largest(below).await,
+        }
+    }
+
+    async fn first_at_or_after(&self, timestamp_ms: i64, below: Offset) -> Result<Option<(i64, Offset)>, LogError> {
+        for base in self.segment_bases() {
+            let Some(max_ms) = self.max_timestamp_of(base).await? else { continue };
+            if max_ms < timestamp_ms {
+                continue;
+            }
+            let from = {
+                let state = self.0.state.borrow();
+                let index = state.segment(base).and_then(|segment| segment.index.as_ref());
+                index.map_or(base, |index| index.offset_before_timestamp(timestamp_ms))
+            };
+            if let Some(found) = self.scan_for(from.max(self.start()), timestamp_ms, below).await? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn largest(&self, below: Offset) -> Result<Option<(i64, Offset)>, LogError> {
+        let mut largest: Option<(i64, Offset)> = None;
+        for base in self.segment_bases() {
+            let Some(max_ms) = self.max_timestamp_of(base).await? else { continue };
+            if largest.is_none_or(|(known, _)| max_ms > known) {
+                largest = Some((max_ms, base));
+            }
+        }
+        let Some((max_ms, base)) = largest else { return Ok(None) };
+        let from = {
+            let state = self.0.state.borrow();
+            let max = state.segment(base).and_then(|segment| segment.max_timestamp);
+            max.map_or(base, |max| max.offset)
+        };
+        self.scan_for(from.max(self.start()), max_ms, below).await
+    }
+
+    /// Finds the first record in `from..below` with a timestamp at or after `timestamp_ms`.
+    async fn scan_for(
+        &self,
+        mut from: Offset,
+        timestamp_ms: i64,
+        below: Offset,
+    ) -> Result<Option<(i64, Offset)>, LogError> {
+        loop {
+            let read = self.read(from, below, SCAN_BYTES, AtLeastOne::Yes).await?;
+            if read.is_empty() {
+                return Ok(None);
+            }
+            for piece in &read.bytes {
+                let found = search_batches(piece, timestamp_ms, self.start());
+                if let Some(found) = found.map_err(|(batch, what)| self.broken(batch, what))? {
+                    return Ok(Some(found));
+                }
+            }
+            from = read.next;
+        }
+    }
+
+    fn broken(&self, batch: Offset, what: String) -> LogError {
+        let base = self.0.state.borrow().segment_at(batch).base;
+        LogError::Damaged { file: self.segment_path(base), position: 0, what }
+    }
+
+    fn segment_bases(&self) -> Vec<Offset> {
+        self.0.state.borrow().segments.iter().map(|segment| segment.base).collect()
+    }
+
+    /// Returns a segment's largest timestamp, loading its index if necessary. Returns `None` if the segment has no
+    /// timestamps or has been deleted.
+    pub(super) async fn max_timestamp_of(&self, base: Offset) -> Result<Option<i64>, LogError> {
+        let known = self.0.state.borrow().segment(base).map(|segment| segment.max_timestamp_known);
+        match known {
+            None => return Ok(None),
+            Some(true) => {}
+            Some(false) => {
+                self.readable(base).await?;
+            }
+        }
+        let state = self.0.state.borrow();
+        Ok(state.segment(base).and_then(|segment| segment.max_timestamp).map(|max| max.timestamp_ms))
+    }
+}
+
+/// Returns the timestamp (ms) and offset of the first record in `batches` at or after both `timestamp_ms` and offset
+/// `start`.
+///
+/// # Errors
+/// Returns the base offset of a batch that cannot be decoded, and the reason.
+pub fn search_batches(
+    batches: &[u8],
+    timestamp_ms: i64,
+    start: Offset,
+) -> Result<Option<(i64, Offset)>, (Offset, String)> {
+    for batch in headers(batches).filter(|batch| batch.header.max_timestamp_ms >= timestamp_ms) {
+        let found = search_batch(batch.bytes, timestamp_ms, start);
+        if let Some(found) = found.map_err(|what| (batch.header.base_offset, what))? {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
+}
+
+fn search_batch(bytes: &[u8], timestamp_ms: i64, start: Offset) -> Result<Option<(i64, Offset)>, String> {
+    let records = BatchRecords::open(bytes, BATCH_BYTES_MAX).map_err(|error| error.to_string())?;
+    for record in records.iter() {
+        let record = record.map_err(|error| error.to_string())?;
+        if record.timestamp_ms >= timestamp_ms && record.offset >= start {
+            return Ok(Some((record.timestamp_ms, record.offset)));
+        }
+    }
+    Ok(None)
+}

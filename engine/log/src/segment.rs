@@ -1,0 +1,275 @@
+//! A log segment: the file `<base offset, 20 digits>.log` and its indexes.
+//!
+//! A segment is *active* while batches are appended to it. After it is rolled, its file is trimmed, because direct
+//! writes pad the last block with zeros. It is then synced, its index files are written, and it is *finalized*. A
+//! finalized segment is immutable, and its index is in memory only while it is being read.
+//!
+//! `end` is always at a batch boundary. A segment's offsets range from its base offset up to that of the next segment.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use sakia_io::{BLOCK, File};
+use sakia_protocol::batch::BatchHeader;
+use sakia_protocol::ids::Offset;
+
+use crate::index::{IndexedBatch, MaxTimestamp, SegmentIndex};
+
+/// A byte position in a segment. It is below 2^31, so that it fits in an index entry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Position(u32);
+
+impl Position {
+    /// The start of a segment.
+    pub const ZERO: Self = Self(0);
+    /// The maximum segment size.
+    pub const MAX: Self = Self(i32::MAX.unsigned_abs());
+
+    /// Creates a position.
+    ///
+    /// # Panics
+    /// Panics if `value` is 2^31 or larger.
+    #[must_use]
+    pub const fn new(value: u32) -> Self {
+        assert!(value <= Self::MAX.0, "a segment is below 2 GiB");
+        Self(value)
+    }
+
+    /// Converts a file length. Returns `None` if it exceeds the maximum segment size.
+    #[must_use]
+    pub fn from_len(len: u64) -> Option<Self> {
+        u32::try_from(len).ok().filter(|value| *value <= Self::MAX.0).map(Self)
+    }
+
+    /// Returns the position as an integer.
+    #[must_use]
+    pub const fn get(self) -> u32 {
+        self.0
+    }
+
+    /// Returns the position as a file offset.
+    #[must_use]
+    pub fn in_file(self) -> u64 {
+        u64::from(self.0)
+    }
+
+    /// Returns the position `len` bytes later.
+    #[must_use]
+    pub fn advance(self, len: usize) -> Self {
+        let len = u32::try_from(len).expect("a batch is below 2 GiB");
+        Self::new(self.0.checked_add(len).expect("a segment is below 2 GiB"))
+    }
+
+    /// Returns the number of bytes between `earlier` and this position.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> usize {
+        let len = self.0.checked_sub(earlier.0).expect("`earlier` must not be after this position");
+        usize::try_from(len).expect("u32 fits in usize")
+    }
+
+    /// Rounds the position down to a block boundary.
+    #[must_use]
+    pub fn block(self) -> Self {
+        let in_block = u32::try_from(self.in_block()).expect("block size fits in u32");
+        Self(self.0 - in_block)
+    }
+
+    /// Returns the position's offset within its block.
+    #[must_use]
+    pub fn in_block(self) -> usize {
+        usize::try_from(self.0).expect("u32 fits in usize") % BLOCK
+    }
+}
+
+/// The lifecycle stage of a segment.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Stage {
+    /// The segment accepts appends.
+    Active,
+    /// The segment is rolled, but its file is still padded or not fully written. Holds the producer snapshot taken at
+    /// the roll.
+    Rolled(Vec<u8>),
+    /// The file is trimmed to its exact length but not synced, and the index files are not written.
+    Cut(Vec<u8>),
+    /// The segment and its index files are durable.
+    Settled,
+}
+
+/// The limits at which the active segment is rolled.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RollSettings {
+    /// `segment.bytes`: a batch that would exceed this size starts a new segment.
+    pub bytes: u32,
+    /// `segment.ms`: the maximum time between the timestamps of the first batch and a new batch.
+    pub age: Duration,
+}
+
+pub(super) struct Segment {
+    pub(super) base: Offset,
+    pub(super) end: Position,
+    pub(super) stage: Stage,
+    /// Loaded until the segment is finalized, and afterwards only while it is open for reading.
+    pub(super) index: Option<SegmentIndex>,
+    /// The largest timestamp. Valid only if `max_timestamp_known` is set, which requires loading the index once.
+    pub(super) max_timestamp: Option<MaxTimestamp>,
+    pub(super) max_timestamp_known: bool,
+    /// The timestamp (ms) of the first batch, from which `segment.ms` is measured.
+    pub(super) first_timestamp_ms: Option<i64>,
+    /// The creation time (ms), used when batches have no timestamps.
+    pub(super) begun_ms: i64,
+    pub(super) file: Option<File>,
+}
+
+impl Segment {
+    /// Creates an empty active segment. Its file is created by the first write.
+    pub(super) fn begin(base: Offset, now_ms: i64) -> Self {
+        Self {
+            base,
+            end: Position::ZERO,
+            stage: Stage::Active,
+            index: Some(SegmentIndex::new(base)),
+            max_timestamp: None,
+            max_timestamp_known: true,
+            first_timestamp_ms: None,
+            begun_ms: now_ms,
+            file: None,
+        }
+    }
+
+    /// Creates the entry for a finalized segment that already exists on disk.
+    pub(super) fn found(base: Offset, end: Position, now_ms: i64) -> Self {
+        Self { end, stage: Stage::Settled, index: None, max_timestamp_known: false, ..Self::begin(base, now_ms) }
+    }
+
+    /// Updates the index and size for a batch appended to the segment.
+    pub(super) fn add(&mut self, batch: &BatchHeader) {
+        assert!(self.base <= batch.base_offset, "batch must not start below the segment's base offset");
+        let indexed = indexed(batch, self.end);
+        self.index.as_mut().expect("an active segment has its index in memory").add(indexed);
+        if self.end == Position::ZERO && batch.max_timestamp_ms >= 0 {
+            self.first_timestamp_ms = Some(batch.max_timestamp_ms);
+        }
+        self.end = self.end.advance(batch.len);
+        self.max_timestamp = self.index.as_ref().and_then(SegmentIndex::max_timestamp);
+    }
+
+    /// Returns whether the segment must be rolled before appending `batch`, by the same rules as in Kafka.
+    pub(super) fn is_full_for(&self, batch: &BatchHeader, settings: RollSettings, now_ms: i64) -> bool {
+        if self.end == Position::ZERO {
+            return false;
+        }
+        let len = u32::try_from(batch.len).expect("a batch is below 2 GiB");
+        let too_long = self.end.get().checked_add(len).is_none_or(|end| end > settings.bytes.min(Position::MAX.get()));
+        let spread = batch.last_offset().since(self.base).map_or(i64::MAX, |delta| delta.get());
+        let waited_ms = match self.first_timestamp_ms {
+            Some(first) if batch.max_timestamp_ms >= 0 => batch.max_timestamp_ms.saturating_sub(first),
+            _ => now_ms.saturating_sub(self.begun_ms),
+        };
+        too_long || spread > i64::from(i32::MAX) || waited_ms > millis(settings.age)
+    }
+
+    /// Returns whether an idle segment has exceeded `segment.ms`. A recently created segment never has, or a log that
+    /// receives old timestamps would roll at every check.
+    pub(super) fn is_old(&self, settings: RollSettings, now_ms: i64) -> bool {
+        let since_ms = self.first_timestamp_ms.unwrap_or(self.begun_ms).max(self.begun_ms);
+        self.end != Position::ZERO && now_ms.saturating_sub(since_ms) > millis(settings.age)
+    }
+
+    /// Returns whether the segment is non-empty and was created more than `limit` ago.
+    pub(super) fn is_open_beyond(&self, limit: Option<Duration>, now_ms: i64) -> bool {
+        self.end != Position::ZERO && limit.is_some_and(|limit| now_ms.saturating_sub(self.begun_ms) > millis(limit))
+    }
+
+    /// Returns whether all records are older than `age`. If the largest timestamp is in the future, the segment's
+    /// creation time is used instead.
+    pub(super) fn is_older_than(&self, age: Option<Duration>, now_ms: i64) -> bool {
+        let newest_ms = self.max_timestamp.filter(|_| self.end != Position::ZERO).map(|newest| newest.timestamp_ms);
+        let since_ms = newest_ms.map(|newest_ms| if newest_ms > now_ms { self.begun_ms } else { newest_ms });
+        age.zip(since_ms).is_some_and(|(age, since_ms)| now_ms.saturating_sub(since_ms) > millis(age))
+    }
+}
+
+/// Extracts the indexed fields of a batch at `position`.
+pub(super) fn indexed(batch: &BatchHeader, position: Position) -> IndexedBatch {
+    IndexedBatch {
+        last: batch.last_offset(),
+        position: position.get(),
+        len: u32::try_from(batch.len).expect("a batch is below 2 GiB"),
+        max_timestamp_ms: batch.max_timestamp_ms,
+    }
+}
+
+fn millis(age: Duration) -> i64 {
+    i64::try_from(age.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// The kinds of files that are named after an offset.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FileKind {
+    /// The record batches.
+    Log,
+    /// The sparse index from offset to position.
+    OffsetIndex,
+    /// The sparse index from timestamp to offset.
+    TimeIndex,
+    /// The index of aborted transactions.
+    TransactionIndex,
+    /// The producer state as of the offset in the file name.
+    Snapshot,
+}
+
+impl FileKind {
+    const ALL: [Self; 5] = [Self::Log, Self::OffsetIndex, Self::TimeIndex, Self::TransactionIndex, Self::Snapshot];
+
+    /// Returns the file extension that Kafka uses.
+    #[must_use]
+    pub fn ending(self) -> &'static str {
+        match self {
+            Self::Log => "log",
+            Self::OffsetIndex => "index",
+            Self::TimeIndex => "timeindex",
+            Self::TransactionIndex => "txnindex",
+            Self::Snapshot => "snapshot",
+        }
+    }
+
+    /// Returns the path of this kind of file for `offset` in a partition directory.
+    #[must_use]
+    pub fn path(self, folder: &Path, offset: Offset) -> PathBuf {
+        folder.join(format!("{offset:020}.{}", self.ending()))
+    }
+
+    /// Parses a file name into its offset and kind. Returns `None` for any other file.
+    #[must_use]
+    pub fn parse(name: &str) -> Option<(Offset, Self)> {
+        let (digits, ending) = name.split_once('.')?;
+        let kind = Self::ALL.into_iter().find(|kind| kind.ending() == ending)?;
+        let all_digits = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
+        let offset = digits.parse().ok().filter(|_| all_digits).and_then(Offset::from_wire)?;
+        Some((offset, kind))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_names_match_kafka() {
+        let path = FileKind::TimeIndex.path(Path::new("/data/orders-0"), Offset::new(4500));
+        assert_eq!(path, Path::new("/data/orders-0/00000000000000004500.timeindex"));
+        assert_eq!(FileKind::parse("00000000000000004500.log"), Some((Offset::new(4500), FileKind::Log)));
+        for name in
+            ["4500.log", "00000000000000004500.log.deleted", "0000000000000000450x.log", "leader-epoch-checkpoint"]
+        {
+            assert_eq!(FileKind::parse(name), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn position_splits_into_block_and_remainder() {
+        let position = Position::new(8200);
+        assert_eq!((position.block(), position.in_block()), (Position::new(8192), 8));
+        assert_eq!(position.advance(10).since(Position::new(8192)), 18);
+    }
+}

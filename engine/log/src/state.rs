@@ -1,0 +1,226 @@
+//! The in-memory state of a log and its synchronous operations: append, lease and roll.
+//!
+//! No operation awaits, so other tasks never observe a partial update. An append copies the batch once, and allocates
+//! only for a new chunk, a roll or index growth.
+//!
+//! The offsets satisfy `recovery_point <= synced_offset <= written_offset <= log_end_offset` and `log_start_offset <=
+//! written_offset`. Segments are sorted by base offset, and the last one is active.
+
+use std::collections::VecDeque;
+
+use sakia_io::{Arena, Lease, Moment};
+use sakia_protocol::batch::{BatchHeader, HEADER_LEN, headers, slice_crc};
+use sakia_protocol::epoch_cache::EpochCache;
+use sakia_protocol::ids::{LeaderEpoch, Offset};
+use sakia_protocol::planted::{Planted, is_planted};
+
+use crate::index::SegmentIndex;
+use crate::producers::Producers;
+use crate::segment::{Position, RollSettings, Segment, Stage};
+use crate::snapshot;
+use crate::tail::{End, Tail, TailFull};
+
+/// Whole batches of one leader epoch, leased to the combiner for upload without copying.
+#[derive(Debug, Clone)]
+pub struct Lent {
+    /// The offset of the first record.
+    pub base: Offset,
+    /// The offset after the last record.
+    pub next: Offset,
+    /// The leader epoch shared by all batches (R5).
+    pub leader_epoch: LeaderEpoch,
+    /// The largest timestamp (ms), or -1 if there is none.
+    pub max_timestamp_ms: i64,
+    /// The CRC-32C of `bytes`, derived from the batches' own checksums.
+    pub crc32c: u32,
+    /// The encoded batches.
+    pub bytes: Lease,
+}
+
+impl Lent {
+    /// Takes the leading batches of a buffer that share a leader epoch, up to `bytes_max` but at least one batch.
+    #[must_use]
+    pub fn of(wanted: &Lease, bytes_max: usize) -> Self {
+        let first = BatchHeader::parse(wanted).expect("tail must contain only whole batches");
+        let leader_epoch = first.leader_epoch.expect("appended batch must have a leader epoch");
+        let base = first.base_offset;
+        let mut lent = Self { base, next: base, leader_epoch, max_timestamp_ms: -1, crc32c: 0, bytes: Lease::new() };
+        let mut len = 0;
+        for batch in headers(wanted) {
+            let end = batch.position + batch.header.len;
+            let goes_on = batch.header.leader_epoch == Some(leader_epoch) || is_planted(Planted::SliceOverEpochEnd);
+            if !goes_on || (len > 0 && end > bytes_max) {
+                break;
+            }
+            lent.next = batch.header.next_offset();
+            lent.max_timestamp_ms = lent.max_timestamp_ms.max(batch.header.max_timestamp_ms);
+            len = end;
+        }
+        lent.bytes = wanted.slice(..len);
+        lent.crc32c = slice_crc(&lent.bytes).expect("tail must contain only whole batches");
+        lent
+    }
+}
+
+pub(super) struct State {
+    pub(super) start: Offset,
+    pub(super) recovery_point: Offset,
+    /// The offset below which segment data was synced, at time `synced_at`. State files may lag behind it.
+    pub(super) synced: Offset,
+    pub(super) synced_at: Moment,
+    pub(super) stored: Offset,
+    /// The last written offset that `write_next` returned. A flush also advances the written offset, and that must be
+    /// reported too.
+    pub(super) told: Offset,
+    pub(super) appended: Offset,
+    /// The segment base offset and byte position that correspond to `written_offset`.
+    pub(super) stored_at: (Offset, Position),
+    pub(super) segments: VecDeque<Segment>,
+    /// The time (ms) at which the current backfill began, if one is in progress.
+    pub(super) lacks_since_ms: Option<i64>,
+    pub(super) tail: Tail,
+    pub(super) epochs: EpochCache,
+    /// The epoch in which this broker leads. It may have no records yet.
+    pub(super) begun_epoch: Option<LeaderEpoch>,
+    pub(super) producers: Producers,
+    /// The log end offset at the last producer expiration check.
+    pub(super) producers_looked_at: Offset,
+    /// The finalized segments with an open file or loaded index, least recently used first.
+    pub(super) open_settled: VecDeque<Offset>,
+    /// Counts truncations. A read is retried if this changes while it is in progress.
+    pub(super) cuts: u64,
+    pub(super) cutting: bool,
+    pub(super) last_append: Moment,
+}
+
+/// The allocator, roll limits and current time for an append.
+pub(super) struct Surroundings<'a> {
+    pub(super) arena: &'a Arena,
+    pub(super) roll: RollSettings,
+    pub(super) now_ms: i64,
+    pub(super) now: Moment,
+}
+
+impl State {
+    pub(super) fn active(&self) -> &Segment {
+        self.segments.back().expect("a log has an active segment")
+    }
+
+    pub(super) fn active_mut(&mut self) -> &mut Segment {
+        self.segments.back_mut().expect("a log has an active segment")
+    }
+
+    pub(super) fn end(&self) -> End {
+        let active = self.active();
+        End { segment: active.base, position: active.end, offset: self.appended }
+    }
+
+    /// Appends one batch, given as its final header and its body.
+    pub(super) fn append(
+        &mut self,
+        batch: &BatchHeader,
+        head: &[u8; HEADER_LEN],
+        body: &[u8],
+        around: &Surroundings<'_>,
+    ) -> Result<(), TailFull> {
+        assert!(!self.cutting || is_planted(Planted::OldResultApplied), "cannot append during a truncation");
+        assert!(batch.base_offset >= self.appended, "batch must not start below the log end offset");
+        assert_eq!(batch.len, HEADER_LEN + body.len(), "batch length must match its header");
+        let epoch = batch.leader_epoch.expect("appended batch must have a leader epoch");
+        if self.active().is_full_for(batch, around.roll, around.now_ms) {
+            self.roll(around.now_ms);
+        }
+        let end = self.end();
+        self.tail.make_room(around.arena, end, batch.len, around.now)?;
+        self.tail.append(head, body, end, batch.next_offset());
+        let _ = self.epochs.assign(epoch, batch.base_offset);
+        self.active_mut().add(batch);
+        self.producers.record(batch);
+        self.appended = batch.next_offset();
+        self.last_append = around.now;
+        assert!(self.stored <= self.appended, "written offset must not exceed the log end offset");
+        Ok(())
+    }
+
+    /// Closes the active segment and starts a new one at the log end offset.
+    pub(super) fn roll(&mut self, now_ms: i64) {
+        let next = Segment::begin(self.appended, now_ms);
+        let at_roll = snapshot::encode(&self.producers);
+        let active = self.active_mut();
+        assert!(active.end > Position::ZERO && active.base < next.base, "cannot roll an empty segment");
+        assert_eq!(active.stage, Stage::Active, "the last segment is the active one");
+        active.stage = Stage::Rolled(at_roll);
+        self.segments.push_back(next);
+    }
+
+    /// Leases whole batches of one chunk and one leader epoch, starting at `from`, up to `bytes_max` but at least one
+    /// batch. Returns `None` if `from` is at the log end or is no longer in memory.
+    pub(super) fn lend(&self, from: Offset, bytes_max: usize) -> Option<Lent> {
+        if from >= self.appended {
+            return None;
+        }
+        let held = self.tail.held(from)?;
+        let skipped = self.position_in(held.segment, held.position, &held.bytes, from);
+        let wanted = held.bytes.slice(skipped..);
+        let lent = Lent::of(&wanted, bytes_max);
+        assert_eq!(lent.base, from, "lease must start at a batch boundary");
+        Some(lent)
+    }
+
+    /// Returns the index in `bytes` of the batch that contains `offset`, or else of the next batch. `bytes` starts at
+    /// `position` in the segment.
+    pub(super) fn position_in(&self, segment: Offset, position: Position, bytes: &[u8], offset: Offset) -> usize {
+        let index = self.segment(segment).and_then(|segment| segment.index.as_ref());
+        let hint = index.map_or(Position::ZERO, |index: &SegmentIndex| Position::new(index.position_before(offset)));
+        let mut at = if hint > position { hint.since(position) } else { 0 };
+        loop {
+            let batch = BatchHeader::parse(&bytes[at..]).expect("tail must contain only whole batches");
+            if batch.last_offset() >= offset {
+                return at;
+            }
+            at += batch.len;
+        }
+    }
+
+    pub(super) fn segment(&self, base: Offset) -> Option<&Segment> {
+        let at = self.segments.binary_search_by_key(&base, |segment| segment.base).ok()?;
+        self.segments.get(at)
+    }
+
+    pub(super) fn segment_mut(&mut self, base: Offset) -> Option<&mut Segment> {
+        let at = self.segments.binary_search_by_key(&base, |segment| segment.base).ok()?;
+        self.segments.get_mut(at)
+    }
+
+    /// Returns the segment that contains `offset`, or the first segment if `offset` is below all of them.
+    pub(super) fn segment_at(&self, offset: Offset) -> &Segment {
+        let found = self.segments.partition_point(|segment| segment.base <= offset);
+        &self.segments[found.saturating_sub(1)]
+    }
+
+    /// Returns the base offset of the segment after the one at `base`.
+    pub(super) fn next_segment(&self, base: Offset) -> Option<Offset> {
+        let found = self.segments.partition_point(|segment| segment.base <= base);
+        self.segments.get(found).map(|segment| segment.base)
+    }
+
+    /// Returns the position up to which a segment's batches have been written to disk.
+    pub(super) fn stored_end(&self, base: Offset) -> Position {
+        let (segment, position) = self.stored_at;
+        match base.cmp(&segment) {
+            std::cmp::Ordering::Less => self.segment(base).map_or(Position::ZERO, |segment| segment.end),
+            std::cmp::Ordering::Equal => position,
+            std::cmp::Ordering::Greater => Position::ZERO,
+        }
+    }
+
+    /// Returns whether the log has no batches. This usually stops at the first segment.
+    pub(super) fn is_empty(&self) -> bool {
+        self.segments.iter().all(|segment| segment.end == Position::ZERO)
+    }
+
+    /// Returns the total size of all batches.
+    pub(super) fn bytes(&self) -> u64 {
+        self.segments.iter().map(|segment| segment.end.in_file()).sum()
+    }
+}

@@ -1,0 +1,263 @@
+//! The in-memory tail of a log. Each batch is copied once into a chunk, which the disk writer, the combiner, followers
+//! and consumers then share.
+//! ```text
+//! segment bytes   ... 8192        12288        16384
+//! chunk           |c c c|own own own|own ...    |
+//!                  carried: the previous chunk's last partial block, copied so that the block can be rewritten
+//! ```
+//! Chunks start at block boundaries of the segment. When a batch does not fit, a new chunk starts at the last partial
+//! block, which costs an extra copy of up to one block. An idle log keeps only that partial block.
+//!
+//! Filled bytes of a chunk never change, and a released or truncated chunk stays valid while it is leased (R5). Chunks
+//! are contiguous, and each chunk's own data starts at a batch boundary.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Moment};
+use sakia_protocol::ids::Offset;
+
+use crate::limits::{TAIL_CHUNK_BYTES_MAX, TAIL_CHUNK_BYTES_MIN, TAIL_CHUNKS_KEPT, TAIL_CHUNKS_UNWRITTEN_MAX};
+use crate::segment::Position;
+
+/// If a chunk fills faster than this, the next one is twice as large.
+const FILLED_FAST: Duration = Duration::from_millis(250);
+/// If a chunk takes longer than this to fill, the next one is half as large.
+const FILLED_SLOWLY: Duration = Duration::from_secs(2);
+
+/// The reason that the tail cannot accept a batch at the moment.
+#[derive(Debug, thiserror::Error)]
+pub enum TailFull {
+    /// The shard's memory budget is exhausted.
+    #[error(transparent)]
+    Memory(#[from] ArenaFull),
+    /// Too many chunks are waiting to be written to disk.
+    #[error("{0} tail chunks are waiting to be written")]
+    Unwritten(usize),
+}
+
+/// The location at which the next batch will be appended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct End {
+    /// The base offset of the active segment.
+    pub(super) segment: Offset,
+    /// The byte position in the active segment.
+    pub(super) position: Position,
+    /// The log end offset.
+    pub(super) offset: Offset,
+}
+
+struct TailChunk {
+    segment: Offset,
+    /// The block-aligned segment position of the chunk's first byte.
+    position: Position,
+    /// The number of leading bytes copied from the previous chunk's partial block.
+    carried: usize,
+    /// The base offset of the first batch appended to this chunk.
+    first: Offset,
+    /// The offset after the chunk's last batch.
+    next: Offset,
+    /// The number of leading bytes that have been written to disk.
+    stored: usize,
+    begun: Moment,
+    writer: ChunkWriter,
+}
+
+/// One disk write, which covers all unwritten blocks of one chunk.
+pub(super) struct Round {
+    pub(super) segment: Offset,
+    /// The file position of the first block.
+    pub(super) position: u64,
+    /// The segment position after the last batch in this write.
+    pub(super) end: Position,
+    /// The written offset once this write completes.
+    pub(super) next: Offset,
+    first: Offset,
+    filled: usize,
+}
+
+/// A leased view of the batches in one chunk.
+pub(super) struct Held {
+    pub(super) segment: Offset,
+    /// The segment position of the first byte.
+    pub(super) position: Position,
+    pub(super) bytes: Bytes,
+}
+
+pub(super) struct Tail {
+    chunks: VecDeque<TailChunk>,
+    /// The last partial block, kept only while there are no chunks.
+    partial: Vec<u8>,
+    chunk_len: usize,
+}
+
+impl Tail {
+    /// Creates a tail without chunks. `partial` holds the active segment's last partial block.
+    pub(super) fn new(partial: Vec<u8>) -> Self {
+        assert!(partial.len() < BLOCK, "partial block must be shorter than a block");
+        Self { chunks: VecDeque::new(), partial, chunk_len: TAIL_CHUNK_BYTES_MIN }
+    }
+
+    /// Ensures that `len` bytes can be appended at `end`, allocating a new chunk if necessary.
+    pub(super) fn make_room(&mut self, arena: &Arena, end: End, len: usize, now: Moment) -> Result<(), TailFull> {
+        if self.last_of(end.segment).is_some_and(|chunk| chunk.writer.remaining() >= len) {
+            return Ok(());
+        }
+        let unwritten = self.chunks.iter().filter(|chunk| chunk.stored < chunk.writer.filled()).count();
+        if unwritten >= TAIL_CHUNKS_UNWRITTEN_MAX {
+            return Err(TailFull::Unwritten(unwritten));
+        }
+        let carried = self.carried(end);
+        let needed = (carried.len() + len).next_multiple_of(BLOCK);
+        let wished = self.chunks.back().map_or(self.chunk_len, |last| next_chunk_len(self.chunk_len, now - last.begun));
+        // Under memory pressure, fall back to the smallest chunk that fits rather than reject the batch.
+        let mut writer = arena.chunk(wished.max(needed)).or_else(|_| arena.chunk(needed))?;
+        writer.append(&carried).expect("a chunk holds at least a block");
+        self.chunk_len = wished;
+        self.partial = Vec::new();
+        self.chunks.push_back(TailChunk {
+            segment: end.segment,
+            position: end.position.block(),
+            carried: carried.len(),
+            first: end.offset,
+            next: end.offset,
+            stored: carried.len(),
+            begun: now,
+            writer,
+        });
+        Ok(())
+    }
+
+    /// Copies a batch's header and body to the end of the tail. The caller must call `reserve` first.
+    pub(super) fn append(&mut self, head: &[u8], body: &[u8], end: End, next: Offset) {
+        let chunk = self.chunks.back_mut().expect("space was reserved");
+        assert_eq!(chunk.segment, end.segment, "the last chunk belongs to the active segment");
+        assert_eq!(chunk.position.advance(chunk.writer.filled()), end.position, "batches must be contiguous");
+        assert!(chunk.next <= end.offset && end.offset < next, "offsets must increase");
+        chunk.writer.append_parts(&[head, body]).expect("space was reserved");
+        chunk.next = next;
+    }
+
+    /// Returns the next write, for the oldest unwritten data, or `None` if everything is on disk.
+    pub(super) fn next_round(&self) -> Option<(Round, BlockLease)> {
+        let chunk = self.chunks.iter().find(|chunk| chunk.stored < chunk.writer.filled())?;
+        let filled = chunk.writer.filled();
+        let start = chunk.stored / BLOCK * BLOCK;
+        let round = Round {
+            segment: chunk.segment,
+            position: chunk.position.advance(start).in_file(),
+            end: chunk.position.advance(filled),
+            next: chunk.next,
+            first: chunk.first,
+            filled,
+        };
+        Some((round, chunk.writer.blocks(start..filled)))
+    }
+
+    /// Marks a write as completed and releases old chunks that are fully written.
+    pub(super) fn complete(&mut self, round: &Round) {
+        let chunk = self.chunks.iter_mut().find(|chunk| chunk.first == round.first && chunk.segment == round.segment);
+        let chunk = chunk.expect("chunk must be retained while it is being written");
+        assert!(
+            chunk.stored < round.filled && round.filled <= chunk.writer.filled(),
+            "write must advance the chunk's written length"
+        );
+        chunk.stored = round.filled;
+        while self.chunks.len() > 1 + TAIL_CHUNKS_KEPT {
+            let front = self.chunks.front().expect("tail has more than one chunk");
+            if front.stored < front.writer.filled() {
+                break;
+            }
+            self.chunks.pop_front();
+        }
+    }
+
+    /// Returns the first offset that is in memory.
+    pub(super) fn first(&self) -> Option<Offset> {
+        self.chunks.front().map(|chunk| chunk.first)
+    }
+
+    /// Returns whether `view` would find this offset, without creating a lease.
+    pub(super) fn holds(&self, offset: Offset) -> bool {
+        self.chunk_with(offset).is_some()
+    }
+
+    /// Leases all batches of the chunk that contains `offset`, or that follows it if `offset` is in a compaction gap.
+    pub(super) fn held(&self, offset: Offset) -> Option<Held> {
+        let chunk = self.chunk_with(offset)?;
+        Some(Held {
+            segment: chunk.segment,
+            position: chunk.position.advance(chunk.carried),
+            bytes: chunk.writer.lease(chunk.carried..chunk.writer.filled()),
+        })
+    }
+
+    /// Releases all chunks and keeps only the last partial block. All data must have been written.
+    pub(super) fn let_go(&mut self, end: End) {
+        if self.chunks.is_empty() {
+            return;
+        }
+        assert!(self.next_round().is_none(), "cannot release unwritten chunks");
+        let partial = self.carried(end).to_vec();
+        *self = Self::new(partial);
+    }
+
+    /// Discards all chunks for a truncation. Later appends use a new chunk, and existing leases stay valid.
+    pub(super) fn cut(&mut self, partial: Vec<u8>) {
+        *self = Self::new(partial);
+    }
+
+    fn chunk_with(&self, offset: Offset) -> Option<&TailChunk> {
+        self.first().filter(|first| *first <= offset)?;
+        self.chunks.iter().find(|chunk| offset < chunk.next)
+    }
+
+    fn last_of(&self, segment: Offset) -> Option<&TailChunk> {
+        self.chunks.back().filter(|chunk| chunk.segment == segment)
+    }
+
+    /// Returns the contents of the partial block that precedes `end`.
+    fn carried(&self, end: End) -> Bytes {
+        let len = end.position.in_block();
+        match self.last_of(end.segment) {
+            Some(chunk) => {
+                let filled = chunk.writer.filled();
+                chunk.writer.lease(filled - len..filled)
+            }
+            // At a block boundary nothing is carried. Any saved partial block belongs to the previous segment.
+            None if len == 0 => Bytes::new(),
+            None => {
+                assert_eq!(self.partial.len(), len, "partial block must end at the end of the log");
+                Bytes::copy_from_slice(&self.partial)
+            }
+        }
+    }
+}
+
+/// Adapts the chunk size to how quickly the previous chunk filled.
+fn next_chunk_len(last: usize, lasted: Duration) -> usize {
+    if lasted < FILLED_FAST {
+        (last * 2).min(TAIL_CHUNK_BYTES_MAX)
+    } else if lasted > FILLED_SLOWLY {
+        (last / 2).max(TAIL_CHUNK_BYTES_MIN)
+    } else {
+        last
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunk_size_adapts_to_append_rate_within_limits() {
+        let fast = |last| next_chunk_len(last, Duration::from_millis(10));
+        let slow = |last| next_chunk_len(last, Duration::from_secs(3));
+        assert_eq!(fast(TAIL_CHUNK_BYTES_MIN), 2 * TAIL_CHUNK_BYTES_MIN);
+        assert_eq!(fast(TAIL_CHUNK_BYTES_MAX), TAIL_CHUNK_BYTES_MAX);
+        assert_eq!(slow(TAIL_CHUNK_BYTES_MIN), TAIL_CHUNK_BYTES_MIN);
+        assert_eq!(slow(TAIL_CHUNK_BYTES_MAX), TAIL_CHUNK_BYTES_MAX / 2);
+        assert_eq!(next_chunk_len(TAIL_CHUNK_BYTES_MAX, Duration::from_secs(1)), TAIL_CHUNK_BYTES_MAX);
+    }
+}

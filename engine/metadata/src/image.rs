@@ -1,0 +1,740 @@
+//! The metadata image, which is the state of the cluster at one index of the metadata log.
+//!
+//! Controllers and brokers share this code. An image changes only by applying events in log order. Applying the events
+//! of an index twice has no effect, so a reader that reconnects may repeat the last index. Equal images have identical
+//! encodings.
+//!
+//! ```text
+//! magic "SKIM" · format version u16 = 1 · body (fields in the order of `Image`) · crc32c u32 over all before it
+//! ```
+//! This module performs no I/O.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sakia_protocol::ids::{
+    BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, PartitionIndex,
+    PartitionKey, TopicId, Uuid,
+};
+
+use crate::event::{ConfigsSet, Event};
+use crate::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, wire_struct};
+
+const MAGIC: [u8; 4] = *b"SKIM";
+const FORMAT: u16 = 1;
+
+/// The topic configuration key that selects the acknowledgement mode for `acks=all`.
+const WAL_ACK: &str = "remote.wal.ack";
+
+/// The topic configuration key that enables tiered storage.
+const TIERED: &str = "remote.storage.enable";
+
+/// Configuration values by key.
+pub type Configs = BTreeMap<String, String>;
+
+/// The cluster metadata at one log index.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Image {
+    /// The index of the last entry that this image includes.
+    pub index: MetadataIndex,
+    /// The 22-character cluster ID. It is empty until the first controller becomes active.
+    pub cluster_id: String,
+    /// A random ID for this history of the metadata log. It is part of the object keys in the bucket.
+    pub incarnation: Uuid,
+    /// The active controller.
+    pub controller_id: Option<BrokerId>,
+    /// The number of controller activations so far.
+    pub controller_epoch: ControllerEpoch,
+    /// The registered brokers.
+    pub brokers: BTreeMap<BrokerId, BrokerImage>,
+    /// The dynamic configuration of brokers, groups and the cluster. Topic configuration is in [`TopicImage`].
+    pub configs: BTreeMap<ConfigResource, Configs>,
+    /// Each broker's partition of `__remote_wal_log_metadata`. The assignment outlives the broker's registration (R24).
+    pub metadata_partitions: BTreeMap<BrokerId, PartitionIndex>,
+    /// The first producer ID that has not been allocated.
+    pub next_producer_id: i64,
+    /// For each sequenced WAL stream, the sequence number below which objects may be deleted at any time (R16).
+    pub floors: BTreeMap<(BrokerId, BrokerEpoch), u64>,
+    topics: BTreeMap<TopicId, Arc<TopicImage>>,
+    names: BTreeMap<String, TopicId>,
+}
+
+/// The registration of one broker process.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BrokerImage {
+    /// The broker epoch, which is the log index of the registration.
+    pub epoch: BrokerEpoch,
+    /// A random ID that identifies the process.
+    pub incarnation: Uuid,
+    /// The kernel boot ID, or zero if it is unknown (R3).
+    pub boot_id: Uuid,
+    /// The IDs of the broker's log directories. An ID that is missing after a restart indicates data loss (R3).
+    pub log_folders: Vec<Uuid>,
+    /// The broker's rack, usually its availability zone.
+    pub rack: Option<String>,
+    /// The broker's advertised listeners.
+    pub listeners: Vec<Listener>,
+    /// The feature levels that the broker supports, such as `sakia.wal`.
+    pub features: BTreeMap<String, FeatureRange>,
+    /// Whether the broker is fenced, active or shutting down.
+    pub standing: Standing,
+}
+
+/// The state of a registered broker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// The broker has no session or has not caught up. It cannot lead partitions or join an ISR.
+    Fenced,
+    /// The broker can lead partitions and join ISRs.
+    Active,
+    /// The broker is in controlled shutdown. It is unfenced, but cannot be elected or join an ISR.
+    ShuttingDown,
+}
+
+/// An advertised listener of a broker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listener {
+    /// The listener name, such as `PLAINTEXT`.
+    pub name: String,
+    /// The host name or address that clients connect to.
+    pub host: String,
+    /// The TCP port.
+    pub port: u16,
+    /// The listener's security protocol.
+    pub protocol: SecurityProtocol,
+}
+
+/// Kafka's security protocols.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SecurityProtocol {
+    /// `PLAINTEXT`, with ID 0.
+    Plaintext,
+    /// `SSL`, with ID 1.
+    Tls,
+    /// `SASL_PLAINTEXT`, with ID 2.
+    SaslPlaintext,
+    /// `SASL_SSL`, with ID 3.
+    SaslTls,
+}
+
+/// The inclusive range of supported levels of a feature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FeatureRange {
+    /// The lowest supported level.
+    pub min: i16,
+    /// The highest supported level.
+    pub max: i16,
+}
+
+/// A resource that has dynamic configuration.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ConfigResource {
+    /// The defaults for all brokers, which Kafka models as a broker resource with an empty name.
+    Cluster,
+    /// A single broker.
+    Broker(BrokerId),
+    /// A topic. This variant is never a key in `Image::configs`.
+    Topic(TopicId),
+    /// A consumer group.
+    Group(String),
+}
+
+/// The metadata of one topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicImage {
+    /// The topic ID.
+    pub id: TopicId,
+    /// The topic name, which is unique within an image.
+    pub name: String,
+    /// The topic's configuration overrides, without defaults.
+    pub configs: Configs,
+    /// The partitions, in index order.
+    pub partitions: Vec<PartitionImage>,
+}
+
+/// The metadata of one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartitionImage {
+    /// The assigned replicas, with the preferred leader first.
+    pub replicas: Vec<BrokerId>,
+    /// The in-sync replicas, in no particular order.
+    pub isr: Vec<IsrMember>,
+    /// The eligible leader replicas (KIP-966), which are never members of `isr`.
+    ///
+    /// They left the ISR while it was below `min.insync.replicas`, so they have all records below the high watermark.
+    pub elr: Vec<BrokerId>,
+    /// The last leader or last eligible replica. It is set only while the partition has no leader.
+    pub last_known_leader: Option<BrokerId>,
+    /// The leader, which is always an ISR member.
+    pub leader: Option<BrokerId>,
+    /// Increases whenever `leader` changes.
+    pub leader_epoch: LeaderEpoch,
+    /// Increases whenever any field changes.
+    pub partition_epoch: PartitionEpoch,
+    /// Whether the leader is recovering from an unclean election.
+    pub recovery: LeaderRecovery,
+    /// The replicas that lost a log directory since they were last in sync. They are assumed to have no records.
+    pub emptied: Vec<BrokerId>,
+    /// The WAL epochs that locate the records in the object store, oldest first (R14). The list is empty if the
+    /// partition relies only on its replicas.
+    pub runs: Vec<Run>,
+    /// The acknowledgement mode in effect, which determines where all `acks=all` records are guaranteed to be (R19).
+    pub wal_ack: WalAck,
+    /// The offset at which recovery from the object store starts. WAL objects may still contain deleted records below
+    /// it. It is 0 if there are no WAL epochs.
+    pub log_start: Offset,
+}
+
+/// The acknowledgement mode for `acks=all` (`remote.wal.ack`).
+#[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
+pub enum WalAck {
+    /// A write is acknowledged once all in-sync replicas have it.
+    #[default]
+    Replica,
+    /// A write is acknowledged once the object store has it, so any assigned replica can be elected (R18).
+    Object,
+}
+
+/// The part of a broker's sequenced WAL stream that holds one leader epoch of a partition.
+///
+/// A WAL epoch ends where the next one starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Run {
+    /// The number of the bucket that stores the stream (R13).
+    pub bucket: u8,
+    /// The leader that writes the stream.
+    pub broker: BrokerId,
+    /// The broker epoch that identifies the stream.
+    pub broker_epoch: BrokerEpoch,
+    /// The cluster incarnation when the WAL epoch was opened, which is part of the object keys.
+    pub incarnation: Uuid,
+    /// The sequence number of the first object that may contain records of this WAL epoch.
+    pub first_object: u64,
+    /// The leader epoch in which the records were written.
+    pub leader_epoch: LeaderEpoch,
+    /// The first offset.
+    pub start: Offset,
+    /// The end offset, if the leader transferred leadership. Otherwise the next leader finds the end by scanning the
+    /// stream (R15).
+    pub end: Option<Offset>,
+}
+
+/// A member of an ISR.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IsrMember {
+    /// The replica's broker ID.
+    pub broker: BrokerId,
+    /// The replica's broker epoch when it joined the ISR (KIP-903).
+    pub broker_epoch: BrokerEpoch,
+}
+
+/// Kafka's leader recovery state (KIP-704).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaderRecovery {
+    /// State 0: the leader was elected cleanly or has finished recovery.
+    Recovered,
+    /// State 1: the leader was elected uncleanly and must first recover records from the object store (R20).
+    Recovering,
+}
+
+impl Default for Image {
+    fn default() -> Self {
+        Self {
+            index: MetadataIndex::ZERO,
+            cluster_id: String::new(),
+            incarnation: Uuid::ZERO,
+            controller_id: None,
+            controller_epoch: ControllerEpoch::ZERO,
+            brokers: BTreeMap::new(),
+            configs: BTreeMap::new(),
+            metadata_partitions: BTreeMap::new(),
+            next_producer_id: 0,
+            floors: BTreeMap::new(),
+            topics: BTreeMap::new(),
+            names: BTreeMap::new(),
+        }
+    }
+}
+
+impl Image {
+    /// Returns all topics, ordered by ID.
+    pub fn topics(&self) -> impl ExactSizeIterator<Item = &Arc<TopicImage>> {
+        self.topics.values()
+    }
+
+    /// Returns all topics, ordered by name.
+    pub fn topics_by_name(&self) -> impl ExactSizeIterator<Item = &Arc<TopicImage>> {
+        self.names.values().map(|id| self.topics.get(id).expect("each name belongs to a topic"))
+    }
+
+    /// Looks up a topic by ID.
+    #[must_use]
+    pub fn topic(&self, id: &TopicId) -> Option<&Arc<TopicImage>> {
+        self.topics.get(id)
+    }
+
+    /// Looks up a topic by name.
+    #[must_use]
+    pub fn topic_named(&self, name: &str) -> Option<&Arc<TopicImage>> {
+        self.topics.get(self.names.get(name)?)
+    }
+
+    /// Looks up a partition by topic ID and index.
+    #[must_use]
+    pub fn partition(&self, key: &PartitionKey) -> Option<&PartitionImage> {
+        self.topics.get(&key.topic_id)?.partitions.get(key.partition.index())
+    }
+
+    /// Returns the partitions of all topics, ordered by topic ID and index.
+    pub fn partitions(&self) -> impl Iterator<Item = (PartitionKey, &PartitionImage)> {
+        self.topics.values().flat_map(|topic| topic.keys().zip(&topic.partitions))
+    }
+
+    /// Returns the broker's registration if `epoch` is its current broker epoch.
+    #[must_use]
+    pub fn broker_at(&self, id: BrokerId, epoch: BrokerEpoch) -> Option<&BrokerImage> {
+        self.brokers.get(&id).filter(|broker| broker.epoch == epoch)
+    }
+
+    /// Returns the brokers that can lead partitions, ordered by ID.
+    pub fn active_brokers(&self) -> impl Iterator<Item = BrokerId> {
+        self.brokers.iter().filter(|(_, broker)| broker.is_active() && !broker.is_read_replica()).map(|(id, _)| *id)
+    }
+
+    /// Returns the topic's override for `name`, or else the dynamic cluster default.
+    #[must_use]
+    pub fn topic_config<'a>(&'a self, topic: &'a TopicImage, name: &str) -> Option<&'a str> {
+        let cluster = || self.configs.get(&ConfigResource::Cluster)?.get(name);
+        topic.configs.get(name).or_else(cluster).map(String::as_str)
+    }
+
+    /// Applies one event of the log entry at `index`. An entry can have several events.
+    ///
+    /// # Panics
+    /// Panics if `index` is below the image's index, which means that events were reordered.
+    pub fn apply(&mut self, index: MetadataIndex, event: &Event) {
+        self.advance(index);
+        match event {
+            Event::ControllerActivated(event) => {
+                self.controller_id = Some(event.controller);
+                self.controller_epoch = event.controller_epoch;
+                self.cluster_id.clone_from(&event.cluster_id);
+                self.incarnation = event.incarnation;
+            }
+            Event::BrokerRegistered(event) => {
+                self.brokers.insert(event.broker, event.registration.clone());
+                self.forget_floors(event.broker);
+            }
+            Event::BrokerStandingChanged(event) => {
+                if let Some(broker) = self.brokers.get_mut(&event.broker) {
+                    broker.standing = event.standing;
+                }
+            }
+            Event::BrokerRemoved(event) => {
+                self.brokers.remove(&event.broker);
+                self.configs.remove(&ConfigResource::Broker(event.broker));
+            }
+            Event::TopicCreated(event) => self.insert_topic(Arc::clone(&event.topic)),
+            Event::TopicDeleted(event) => {
+                self.topics.remove(&event.topic_id);
+                self.names.remove(&event.name);
+            }
+            Event::PartitionsAdded(event) => {
+                let topic = self.topic_mut(&event.topic_id);
+                topic.partitions.truncate(event.first.index());
+                topic.partitions.extend(event.partitions.iter().cloned());
+            }
+            Event::PartitionChanged(event) => {
+                let topic = self.topic_mut(&event.key.topic_id);
+                let slot = topic.partitions.get_mut(event.key.partition.index());
+                slot.expect("only existing partitions change").clone_from(&event.partition);
+            }
+            Event::LeaderWanted(_) => {}
+            Event::ConfigsSet(event) => self.set_configs(event),
+            Event::MetadataPartitionAssigned(event) => {
+                self.metadata_partitions.insert(event.broker, event.partition);
+            }
+            Event::ProducerIdsAllocated(event) => self.next_producer_id = event.next(),
+            Event::StreamFloorSet(event) => drop(self.floors.insert((event.broker, event.broker_epoch), event.floor)),
+        }
+    }
+
+    /// Advances the image to `index`, which also accounts for entries that have no events.
+    ///
+    /// # Panics
+    /// Panics if `index` is below the image's index.
+    pub fn advance(&mut self, index: MetadataIndex) {
+        assert!(index >= self.index, "metadata index moved backwards from {} to {index}", self.index);
+        self.index = index;
+    }
+
+    /// Removes the floors of the broker's old streams that hold no partition's latest WAL epoch. Such streams will
+    /// never be sealed, so their floors are not needed.
+    fn forget_floors(&mut self, broker: BrokerId) {
+        let present = self.brokers.get(&broker).map(|broker| broker.epoch);
+        let mut kept = std::mem::take(&mut self.floors);
+        kept.retain(|stream, _| {
+            let is_last = |partition: &PartitionImage| {
+                partition.runs.last().is_some_and(|run| (run.broker, run.broker_epoch) == *stream)
+            };
+            stream.0 != broker
+                || Some(stream.1) == present
+                || self.partitions().any(|(_, partition)| is_last(partition))
+        });
+        self.floors = kept;
+    }
+
+    fn insert_topic(&mut self, topic: Arc<TopicImage>) {
+        self.names.insert(topic.name.clone(), topic.id);
+        self.topics.insert(topic.id, topic);
+    }
+
+    fn topic_mut(&mut self, id: &TopicId) -> &mut TopicImage {
+        Arc::make_mut(self.topics.get_mut(id).expect("events name existing topics"))
+    }
+
+    fn set_configs(&mut self, event: &ConfigsSet) {
+        let entries = match &event.resource {
+            ConfigResource::Topic(id) => &mut self.topic_mut(id).configs,
+            other => self.configs.entry(other.clone()).or_default(),
+        };
+        event.change(entries);
+        if entries.is_empty() {
+            self.configs.remove(&event.resource);
+        }
+    }
+
+    /// Encodes the whole image.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = MAGIC.to_vec();
+        FORMAT.put(&mut out);
+        self.put(&mut out);
+        let crc = crc32c::crc32c(&out);
+        crc.put(&mut out);
+        out
+    }
+
+    /// Decodes the output of [`Image::encode`].
+    ///
+    /// # Errors
+    /// A [`WireError`] if the format version is unknown, the checksum does not match or the bytes are malformed.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        let (head, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("image"))?;
+        let (found, expected) = (crc32c::crc32c(head), u32::from_be_bytes(*crc));
+        let body = head.strip_prefix(&MAGIC).ok_or(malformed("image magic"))?;
+        let (version, body) = body.split_first_chunk::<2>().ok_or(malformed("image"))?;
+        let version = u16::from_be_bytes(*version);
+        if version != FORMAT {
+            return Err(WireError::Unknown { what: "image", kind: 0, version });
+        }
+        if found != expected {
+            return Err(WireError::Checksum { what: "image", found, expected });
+        }
+        take_exact(body)
+    }
+}
+
+impl TopicImage {
+    /// Returns the IDs of the topic's partitions, in index order.
+    pub fn keys(&self) -> impl Iterator<Item = PartitionKey> + use<> {
+        let topic_id = self.id;
+        let count = i32::try_from(self.partitions.len()).expect("bounded by TOPIC_PARTITIONS_MAX");
+        (0..count).map(move |number| PartitionKey { topic_id, partition: PartitionIndex::new(number) })
+    }
+
+    /// Returns the configured acknowledgement mode.
+    ///
+    /// After a change, each partition switches separately, once the new acknowledging side has all its records (R19).
+    #[must_use]
+    pub fn wal_ack(&self) -> WalAck {
+        WalAck::of(&self.configs)
+    }
+
+    /// Returns whether the topic uses tiered storage (KIP-405).
+    #[must_use]
+    pub fn is_tiered(&self) -> bool {
+        self.configs.get(TIERED).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
+    }
+}
+
+impl PartitionImage {
+    /// Returns whether the broker is in the ISR.
+    #[must_use]
+    pub fn in_isr(&self, broker: BrokerId) -> bool {
+        self.isr.iter().any(|member| member.broker == broker)
+    }
+
+    /// Returns the WAL epoch of the current leader epoch, if the leader has opened one.
+    #[must_use]
+    pub fn open_run(&self) -> Option<&Run> {
+        self.runs.last().filter(|run| run.leader_epoch == self.leader_epoch)
+    }
+
+    /// Returns the current WAL epoch if a successor would have to seal the stream to find its end (R15).
+    ///
+    /// No other replica can be elected until the owner of this WAL epoch is fenced.
+    #[must_use]
+    pub fn binding_run(&self) -> Option<&Run> {
+        self.open_run().filter(|run| self.wal_ack == WalAck::Object && run.end.is_none())
+    }
+
+    /// Whether the partition cannot serve clients: it has no leader, or it has `remote.wal.ack=object` and its leader has
+    /// not finished recovering the log from the remote WAL.
+    #[must_use]
+    pub fn is_offline(&self) -> bool {
+        self.leader.is_none() || (self.wal_ack == WalAck::Object && self.open_run().is_none())
+    }
+
+    /// Returns whether the broker is in the ISR or the ELR, and therefore has all acknowledged records.
+    #[must_use]
+    pub fn is_eligible(&self, broker: BrokerId) -> bool {
+        self.in_isr(broker) || self.elr.contains(&broker)
+    }
+}
+
+impl WalAck {
+    /// Returns the mode that a topic's configuration selects.
+    pub fn of(configs: &Configs) -> Self {
+        configs.get(WAL_ACK).map_or(Self::Replica, |value| Self::named(value.trim()))
+    }
+
+    /// Parses a value of `remote.wal.ack`. Values are validated when they are set, so an unknown one maps to `Replica`.
+    #[must_use]
+    pub fn named(name: &str) -> Self {
+        if name == Self::Object.name() { Self::Object } else { Self::Replica }
+    }
+
+    /// Returns the mode's encoding in `AlterPartition` requests.
+    #[must_use]
+    pub const fn number(self) -> i8 {
+        match self {
+            Self::Replica => 0,
+            Self::Object => 1,
+        }
+    }
+
+    /// Decodes the result of [`WalAck::number`].
+    #[must_use]
+    pub const fn from_number(number: i8) -> Option<Self> {
+        match number {
+            0 => Some(Self::Replica),
+            1 => Some(Self::Object),
+            _ => None,
+        }
+    }
+
+    /// Returns the mode as a value of `remote.wal.ack`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Replica => "replica",
+            Self::Object => "object",
+        }
+    }
+}
+
+impl BrokerImage {
+    /// Returns whether the broker can be elected or join an ISR.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.standing == Standing::Active
+    }
+
+    /// Returns whether the broker is fenced.
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        self.standing == Standing::Fenced
+    }
+}
+
+impl SecurityProtocol {
+    /// Returns Kafka's ID for the protocol.
+    #[must_use]
+    pub const fn to_wire(self) -> i16 {
+        match self {
+            Self::Plaintext => 0,
+            Self::Tls => 1,
+            Self::SaslPlaintext => 2,
+            Self::SaslTls => 3,
+        }
+    }
+
+    /// Returns the protocol with the given Kafka ID.
+    #[must_use]
+    pub const fn from_wire(number: i16) -> Option<Self> {
+        match number {
+            0 => Some(Self::Plaintext),
+            1 => Some(Self::Tls),
+            2 => Some(Self::SaslPlaintext),
+            3 => Some(Self::SaslTls),
+            _ => None,
+        }
+    }
+}
+
+wire_choice!(Standing { Fenced = 0, Active = 1, ShuttingDown = 2 });
+wire_choice!(SecurityProtocol { Plaintext = 0, Tls = 1, SaslPlaintext = 2, SaslTls = 3 });
+wire_choice!(LeaderRecovery { Recovered = 0, Recovering = 1 });
+wire_struct!(FeatureRange { min, max });
+wire_struct!(Listener { name, host, port, protocol });
+wire_struct!(BrokerImage { epoch, incarnation, boot_id, log_folders, rack, listeners, features, standing });
+wire_struct!(IsrMember { broker, broker_epoch });
+wire_struct!(TopicImage { id, name, configs, partitions });
+wire_choice!(WalAck { Replica = 0, Object = 1 });
+wire_struct!(Run { bucket, broker, broker_epoch, incarnation, first_object, leader_epoch, start, end });
+
+/// A flag in the `recovery` byte which indicates that `wiped_replicas` follows. An empty list is omitted.
+const EMPTIED_FOLLOWS: u8 = 0x80;
+
+/// A flag in the `recovery` byte which indicates that `wal_epochs` follows, after `wiped_replicas`.
+const RUNS_FOLLOW: u8 = 0x40;
+
+/// A flag in the `recovery` byte which indicates object acknowledgement.
+const OBJECTS_CONFIRM: u8 = 0x20;
+
+/// A flag in the `recovery` byte which indicates that `log_start` follows, after `wal_epochs`.
+const LOG_START_FOLLOWS: u8 = 0x10;
+
+const FLAGS: u8 = EMPTIED_FOLLOWS | RUNS_FOLLOW | OBJECTS_CONFIRM | LOG_START_FOLLOWS;
+
+impl Wire for PartitionImage {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.replicas.put(out);
+        self.isr.put(out);
+        self.elr.put(out);
+        self.last_known_leader.put(out);
+        self.leader.put(out);
+        self.leader_epoch.put(out);
+        self.partition_epoch.put(out);
+        self.recovery.put(out);
+        let emptied = if self.emptied.is_empty() { 0 } else { EMPTIED_FOLLOWS };
+        let runs = if self.runs.is_empty() { 0 } else { RUNS_FOLLOW };
+        let objects = if self.wal_ack == WalAck::Object { OBJECTS_CONFIRM } else { 0 };
+        let log_start = if self.log_start == Offset::ZERO { 0 } else { LOG_START_FOLLOWS };
+        *out.last_mut().expect("the recovery byte was just written") |= emptied | runs | objects | log_start;
+        if emptied != 0 {
+            self.emptied.put(out);
+        }
+        if runs != 0 {
+            self.runs.put(out);
+        }
+        if log_start != 0 {
+            self.log_start.put(out);
+        }
+    }
+    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
+        let mut partition = Self {
+            replicas: Wire::take(input)?,
+            isr: Wire::take(input)?,
+            elr: Wire::take(input)?,
+            last_known_leader: Wire::take(input)?,
+            leader: Wire::take(input)?,
+            leader_epoch: Wire::take(input)?,
+            partition_epoch: Wire::take(input)?,
+            recovery: LeaderRecovery::Recovered,
+            emptied: Vec::new(),
+            runs: Vec::new(),
+            wal_ack: WalAck::Replica,
+            log_start: Offset::ZERO,
+        };
+        let byte = u8::take(input)?;
+        partition.recovery = take_exact(&[byte & !FLAGS])?;
+        if byte & OBJECTS_CONFIRM != 0 {
+            partition.wal_ack = WalAck::Object;
+        }
+        if byte & EMPTIED_FOLLOWS != 0 {
+            partition.emptied = Wire::take(input)?;
+            if partition.emptied.is_empty() {
+                return Err(malformed("wiped replicas"));
+            }
+        }
+        if byte & RUNS_FOLLOW != 0 {
+            partition.runs = Wire::take(input)?;
+            if partition.runs.is_empty() {
+                return Err(malformed("WAL epochs"));
+            }
+        }
+        if byte & LOG_START_FOLLOWS != 0 {
+            partition.log_start = Wire::take(input)?;
+            if partition.log_start == Offset::ZERO {
+                return Err(malformed("log start"));
+            }
+        }
+        Ok(partition)
+    }
+}
+
+impl Wire for ConfigResource {
+    fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Cluster => out.push(0),
+            Self::Broker(id) => {
+                out.push(1);
+                id.put(out);
+            }
+            Self::Topic(id) => {
+                out.push(2);
+                id.put(out);
+            }
+            Self::Group(name) => {
+                out.push(3);
+                name.put(out);
+            }
+        }
+    }
+    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
+        match u8::take(input)? {
+            0 => Ok(Self::Cluster),
+            1 => Wire::take(input).map(Self::Broker),
+            2 => Wire::take(input).map(Self::Topic),
+            3 => Wire::take(input).map(Self::Group),
+            _ => Err(malformed("configuration resource")),
+        }
+    }
+}
+
+impl Wire for Image {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.index.put(out);
+        self.cluster_id.put(out);
+        self.incarnation.put(out);
+        self.controller_id.put(out);
+        self.controller_epoch.put(out);
+        self.brokers.put(out);
+        self.configs.put(out);
+        self.metadata_partitions.put(out);
+        self.next_producer_id.put(out);
+        self.topics.put(out);
+        // An empty map is omitted, which keeps the encoding compatible with earlier releases.
+        if !self.floors.is_empty() {
+            self.floors.put(out);
+        }
+    }
+
+    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
+        let mut image = Self {
+            index: Wire::take(input)?,
+            cluster_id: Wire::take(input)?,
+            incarnation: Wire::take(input)?,
+            controller_id: Wire::take(input)?,
+            controller_epoch: Wire::take(input)?,
+            brokers: Wire::take(input)?,
+            configs: Wire::take(input)?,
+            metadata_partitions: Wire::take(input)?,
+            next_producer_id: Wire::take(input)?,
+            topics: Wire::take(input)?,
+            names: BTreeMap::new(),
+            floors: BTreeMap::new(),
+        };
+        if !input.is_empty() {
+            image.floors = Wire::take(input)?;
+        }
+        for (id, topic) in &image.topics {
+            if topic.id != *id || image.names.insert(topic.name.clone(), *id).is_some() {
+                return Err(malformed("topic identity"));
+            }
+        }
+        Ok(image)
+    }
+}

@@ -1,0 +1,14 @@
+//! The cluster metadata image and the events that change it.
+//!
+//! The controller produces [`Event`]s, and every broker applies them to its own [`Image`]. [`wire`] is the encoding
+//! that both use. This crate performs no I/O and knows nothing about Raft.
+
+pub mod event;
+pub mod image;
+pub mod read_replica;
+pub mod wire;
+
+pub use event::Event;
+pub use image::Image;
+pub use read_replica::READ_REPLICA_FEATURE;
+pub use wire::WireError;

@@ -1,0 +1,398 @@
+//! Decides how the leader responds to a replica fetch for one partition: with object references, record batches,
+//! nothing yet, or an error.
+//!
+//! This module performs no I/O. A fetch passes through [`check_fetch`], `LeaderState::on_follower_fetch` and [`plan`],
+//! which runs again each time a delayed fetch wakes up. `LeaderState::on_response_sent` then records the response.
+//!
+//! A response carries either references or batches for a partition, never both (R9), and R12 decides which. Only slices
+//! of the current leader epoch are sent as references, because they are certain to be in the leader's log and the
+//! follower can identify them by their epoch. Records of older epochs use direct replication.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use sakia_protocol::epoch_cache::EpochCache;
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::planted::{Planted, is_planted};
+use sakia_remote::ObjectReference;
+use sakia_remote::wal_tag::{FetchPlace, Wants};
+
+use super::leader::LeaderState;
+use super::limits::{HANDED_BYTES_MAX, HANDED_SLICES_MAX, REFERENCES_PER_REPLY_MAX};
+use super::progress::{HandedBy, Progress};
+use super::read_ahead::Through;
+use super::truncation::{EpochEnd, Lineage, diverging};
+use super::upload::UploadProgress;
+use super::wal_index::{IndexedSlice, WalIndex};
+
+/// One partition's entry in a follower's fetch request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReplicaFetch {
+    /// The id of the fetching broker.
+    pub broker: BrokerId,
+    /// The broker epoch of the fetching broker.
+    pub broker_epoch: Option<BrokerEpoch>,
+    /// Orders this fetch relative to the follower's other fetches.
+    pub place: FetchPlace,
+    /// The current leader epoch as known to the follower.
+    pub leader_epoch: Option<LeaderEpoch>,
+    /// The fetch offset, which is the follower's written offset (R1).
+    pub end: Offset,
+    /// The leader epoch of the follower's last record.
+    pub last_epoch: Option<LeaderEpoch>,
+    /// The follower's log start offset.
+    pub log_start: Option<Offset>,
+    /// Whether the follower accepts object references.
+    pub wants: Wants,
+    /// The offset below which the follower requires direct replication.
+    pub bytes_until: Option<Offset>,
+}
+
+/// A fetch that has been validated against the leader's epoch and log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CheckedFetch(ReplicaFetch);
+
+impl CheckedFetch {
+    /// Returns the validated fetch.
+    #[must_use]
+    pub fn fetch(&self) -> &ReplicaFetch {
+        &self.0
+    }
+}
+
+/// The reason that a replica fetch is rejected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FetchRefusal {
+    /// `UNKNOWN_LEADER_EPOCH` (75): this broker's metadata is older than the follower's. The follower retries.
+    UnknownLeaderEpoch,
+    /// `FENCED_LEADER_EPOCH` (74): the follower's leader epoch is older or missing. It must refresh its metadata.
+    FencedLeaderEpoch,
+    /// The logs have diverged. The follower must truncate according to this diverging epoch and fetch again.
+    Diverging(EpochEnd),
+    /// `OFFSET_OUT_OF_RANGE` (1): the follower must reset its log to the leader's log start offset.
+    OutOfRange,
+}
+
+/// The state of the leader's log against which a fetch is validated.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaderLog<'a> {
+    /// The base offset of the first local batch. Followers copy whole batches, even if the log start offset is inside
+    /// one.
+    pub start: Offset,
+    /// The log end offset. A follower may have written records that the leader has appended but not yet written (R1).
+    pub appended: Offset,
+    /// The leader epoch cache.
+    pub epochs: &'a EpochCache,
+}
+
+/// Validates a replica fetch's leader epoch, last fetched epoch and offset.
+///
+/// # Errors
+/// Returns the reason for rejecting the fetch. A rejected fetch must not update the follower's progress, because the
+/// follower's log may not be a prefix of the leader's.
+pub fn check_fetch(
+    fetch: ReplicaFetch,
+    leader: &LeaderState,
+    log: LeaderLog<'_>,
+) -> Result<CheckedFetch, FetchRefusal> {
+    match fetch.leader_epoch {
+        Some(epoch) if epoch > leader.leader_epoch() => return Err(FetchRefusal::UnknownLeaderEpoch),
+        Some(epoch) if epoch == leader.leader_epoch() => {}
+        _ => return Err(FetchRefusal::FencedLeaderEpoch),
+    }
+    if fetch.end < log.start {
+        return Err(FetchRefusal::OutOfRange);
+    }
+    let lineage = Lineage {
+        epochs: log.epochs,
+        leader_epoch: leader.leader_epoch(),
+        epoch_start: leader.epoch_start(),
+        end: log.appended,
+    };
+    if let Some(parting) = fetch.last_epoch.and_then(|last| diverging(lineage, last, fetch.end)) {
+        return Err(FetchRefusal::Diverging(parting));
+    }
+    if fetch.end > log.appended {
+        return Err(FetchRefusal::OutOfRange);
+    }
+    Ok(CheckedFetch(fetch))
+}
+
+/// The reason for using direct replication instead of references. It labels the cross-zone bytes metric.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BytesReason {
+    /// The partition does not use the remote WAL, or the follower does not accept references.
+    NoReferences,
+    /// The follower requested direct replication up to an offset that it has not reached.
+    BytesUntil,
+    /// The offset precedes the WAL index, falls in a gap between uploads, or belongs to an older epoch.
+    Behind,
+    /// The upload is overdue, or the upload queue is full.
+    UploadLate,
+    /// The follower received references but made no progress within the fallback time.
+    NoProgress,
+}
+
+/// The planned response for one partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Plan {
+    /// Send references to these contiguous slices.
+    References(Vec<IndexedSlice>),
+    /// Send the record batches in `from..below` directly.
+    Bytes { from: Offset, below: Offset, why: BytesReason },
+    /// Send nothing yet. Plan again after the next append, write or upload, and no later than `until`.
+    Empty { until: Option<Duration> },
+}
+
+/// The inputs to [`plan`].
+#[derive(Clone, Copy, Debug)]
+pub struct Situation<'a> {
+    /// The partition being fetched.
+    pub key: PartitionKey,
+    /// The partition's leader state.
+    pub leader: &'a LeaderState,
+    /// The progress of the fetching replica. If it is `None`, nothing is sent.
+    pub follower: Option<&'a Progress>,
+    /// The partition's upload progress, or `None` if it does not use the remote WAL.
+    pub upload: Option<&'a UploadProgress>,
+    /// This shard's WAL index.
+    pub index: &'a WalIndex,
+    /// The size limit for the objects in a response, and for this partition's slices in them.
+    pub bytes_max: u64,
+    /// The last objects that may be referenced for a lagging partition (see `read_ahead`).
+    pub through: Through,
+    /// The value of `remote.wal.fallback.after.ms`.
+    pub fallback_after: Duration,
+    /// The current time since broker start.
+    pub now: Duration,
+}
+
+/// Plans the response to an accepted fetch. References are charged to `budget` here. The caller charges record batches
+/// after reading them.
+#[must_use]
+pub fn plan(fetch: &CheckedFetch, situation: Situation<'_>, budget: &mut ReplyBudget) -> Plan {
+    let fetch = fetch.fetch();
+    let stored = situation.leader.stored();
+    let Some(progress) = situation.follower else { return Plan::Empty { until: None } };
+    let Some(upload) = situation.upload.filter(|_| fetch.wants == Wants::References) else {
+        return match given(fetch.end, progress, situation) {
+            // The follower fetched again before writing the previous batches. Resending them would double the traffic.
+            Given::UnderWay { by: HandedBy::Bytes, until, .. } => Plan::Empty { until: Some(until) },
+            Given::UnderWay { .. } | Given::Nothing | Given::Lost => {
+                bytes(fetch.end, stored, BytesReason::NoReferences)
+            }
+        };
+    };
+    let (from, until) = match given(fetch.end, progress, situation) {
+        Given::Nothing => (fetch.end, None),
+        Given::Lost => return bytes(fetch.end, stored, BytesReason::NoProgress),
+        Given::UnderWay { next, by: HandedBy::Reference, .. } if wants_bytes_now(fetch) => {
+            return bytes(fetch.end, stored.min(next.max(fetch.end)), BytesReason::BytesUntil);
+        }
+        Given::UnderWay { by: HandedBy::Bytes, until, .. } => return Plan::Empty { until: Some(until) },
+        Given::UnderWay { next, until, .. } if is_handed_enough(fetch.end, next, situation) => {
+            return Plan::Empty { until: Some(until) };
+        }
+        Given::UnderWay { next, until, .. } => (next, Some(until)),
+    };
+    if wants_bytes_now(fetch) {
+        return bytes(fetch.end, stored, BytesReason::BytesUntil);
+    }
+    let epoch = situation.leader.leader_epoch();
+    let any = is_planted(Planted::IndexNotCut);
+    let slices = situation.index.references_from(situation.key, from);
+    let slices = slices.take_while(|slice| slice.leader_epoch == epoch || any);
+    let mut slices = slices.take(HANDED_SLICES_MAX).peekable();
+    if slices.peek().is_some() {
+        let through = if is_behind(progress, situation) { situation.through } else { Through::ALL };
+        let due = slices.take_while(|slice| through.reaches(slice.object.sequence));
+        let admitted = budget.admit(due, situation.bytes_max);
+        // Slices beyond the read-ahead limit or the response budget are left for the next fetch.
+        return if admitted.is_empty() { Plan::Empty { until } } else { Plan::References(admitted) };
+    }
+    without_references(fetch, from, upload, situation)
+}
+
+/// Returns whether the follower has lagged for longer than the fallback time, so that the read-ahead limit applies to
+/// it.
+fn is_behind(progress: &Progress, situation: Situation<'_>) -> bool {
+    !progress.is_caught_up(situation.leader.stored(), situation.now, situation.fallback_after)
+}
+
+/// Returns the sequence number of the first object that a lagging follower needs for this partition.
+///
+/// Returns `None` if the follower is caught up or uses direct replication. It also does so if the partition has stalled
+/// on earlier references, so that it does not hold back the other partitions.
+#[must_use]
+pub fn first_lacked(fetch: &CheckedFetch, situation: Situation<'_>) -> Option<u64> {
+    let fetch = fetch.fetch();
+    let progress = situation.follower.filter(|progress| is_behind(progress, situation))?;
+    if situation.upload.is_none() || fetch.wants == Wants::Bytes || wants_bytes_now(fetch) {
+        return None;
+    }
+    match given(fetch.end, progress, situation) {
+        Given::Nothing => {}
+        Given::UnderWay { by: HandedBy::Reference, until, .. }
+            if until.saturating_sub(situation.now) > situation.fallback_after / 4 * 3 => {}
+        Given::UnderWay { .. } | Given::Lost => return None,
+    }
+    let first = situation.index.references_from(situation.key, fetch.end).next()?;
+    let is_named = first.leader_epoch == situation.leader.leader_epoch() || is_planted(Planted::IndexNotCut);
+    is_named.then_some(first.object.sequence)
+}
+
+/// Returns whether the references in flight have reached the limit of what a follower can buffer.
+fn is_handed_enough(end: Offset, next: Offset, situation: Situation<'_>) -> bool {
+    let slices = situation.index.references_from(situation.key, end).take_while(|slice| slice.base < next);
+    let (mut bytes, mut count) = (0, 0);
+    slices.into_iter().any(|slice| {
+        bytes += usize::try_from(slice.raw_length).expect("u32 fits in usize");
+        count += 1;
+        bytes >= HANDED_BYTES_MAX || count >= HANDED_SLICES_MAX
+    })
+}
+
+fn wants_bytes_now(fetch: &ReplicaFetch) -> bool {
+    fetch.bytes_until.is_some_and(|until| fetch.end < until)
+}
+
+/// The status of data that was sent to the follower beyond its written offset.
+enum Given {
+    Nothing,
+    UnderWay {
+        next: Offset,
+        by: HandedBy,
+        until: Duration,
+    },
+    /// The follower made no progress on the data within the fallback time.
+    Lost,
+}
+
+fn given(end: Offset, progress: &Progress, situation: Situation<'_>) -> Given {
+    match progress.handed() {
+        Some(handed) if handed.next > end => {
+            let until = handed.at + situation.fallback_after;
+            if situation.now >= until {
+                return Given::Lost;
+            }
+            Given::UnderWay { next: handed.next, by: handed.by, until }
+        }
+        _ => Given::Nothing,
+    }
+}
+
+/// Plans the response when the index has no slice at `from`: either wait for an upload or fall back to direct
+/// replication.
+fn without_references(fetch: &ReplicaFetch, from: Offset, upload: &UploadProgress, situation: Situation<'_>) -> Plan {
+    let stored = situation.leader.stored();
+    if from > fetch.end {
+        // References are in flight, and a direct response would duplicate them. Wait until they are written or time
+        // out.
+        let until = situation.follower.and_then(Progress::handed);
+        return Plan::Empty { until: until.map(|handed| handed.at + situation.fallback_after) };
+    }
+    // Computed lazily, because most partitions have nothing to send.
+    let below = || {
+        let held = situation.index.next_held(situation.key, from).filter(|held| *held > from);
+        stored.min(held.unwrap_or(stored))
+    };
+    if upload.is_proving() {
+        return bytes(from, below(), BytesReason::UploadLate);
+    }
+    match upload.wait_until(from) {
+        Some(until) if situation.now < until => Plan::Empty { until: Some(until) },
+        Some(_) => bytes(from, below(), BytesReason::UploadLate),
+        // Nothing is appended at this offset yet, or it will be enqueued for upload at the end of this event loop
+        // iteration.
+        None if from >= upload.lent() => Plan::Empty { until: None },
+        None if from < upload.in_flight() => bytes(from, below().min(upload.in_flight()), BytesReason::Behind),
+        None => bytes(from, below(), BytesReason::Behind),
+    }
+}
+
+fn bytes(from: Offset, below: Offset, why: BytesReason) -> Plan {
+    if from < below { Plan::Bytes { from, below, why } } else { Plan::Empty { until: None } }
+}
+
+/// The remaining capacity of a fetch response, in record bytes and in bytes of referenced objects (R9).
+#[derive(Clone, Debug)]
+pub struct ReplyBudget {
+    bytes_left: u64,
+    is_empty: bool,
+    objects_max: usize,
+    objects: BTreeSet<ObjectReference>,
+    object_bytes: u64,
+    /// The sequence number of the first object that did not fit. No later partition may reference it or any later
+    /// object.
+    refused: Option<u64>,
+}
+
+impl ReplyBudget {
+    /// Creates a budget of `bytes_max`. The first batch of the response may exceed it.
+    #[must_use]
+    pub fn new(bytes_max: u64) -> Self {
+        Self {
+            bytes_left: bytes_max,
+            is_empty: true,
+            objects_max: REFERENCES_PER_REPLY_MAX,
+            objects: BTreeSet::new(),
+            object_bytes: 0,
+            refused: None,
+        }
+    }
+
+    /// Divides the object count limit among the shards that build the response, with one spare share for a shard that
+    /// is queried twice.
+    #[must_use]
+    pub fn shared(self, shards: usize) -> Self {
+        Self { objects_max: (REFERENCES_PER_REPLY_MAX / (shards + 1)).max(1), ..self }
+    }
+
+    /// Returns the remaining record bytes. The first partition with data may exceed this by one batch.
+    #[must_use]
+    pub fn bytes_left(&self) -> u64 {
+        self.bytes_left
+    }
+
+    /// Returns whether the response has no record bytes yet, in which case the next batch is included whatever its
+    /// size.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.is_empty
+    }
+
+    /// Charges record bytes to the budget.
+    pub fn take_bytes(&mut self, bytes: u64) {
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.is_empty &= bytes == 0;
+    }
+
+    /// Admits slices while their objects fit. An object is charged in full at its first reference, so its other slices
+    /// add no cost.
+    fn admit(&mut self, slices: impl Iterator<Item = IndexedSlice>, bytes_max: u64) -> Vec<IndexedSlice> {
+        let mut admitted = Vec::new();
+        let mut raw_left = bytes_max;
+        for slice in slices {
+            let object = slice.object;
+            let raw = u64::from(slice.raw_length);
+            if self.refused.is_some_and(|refused| object.sequence >= refused)
+                || (raw > raw_left && !admitted.is_empty())
+            {
+                break;
+            }
+            if !self.objects.contains(&object) {
+                let bytes = self.object_bytes + u64::from(object.object_length);
+                let fits = bytes <= bytes_max && self.objects.len() < self.objects_max;
+                if !fits && !self.objects.is_empty() {
+                    self.refused = Some(object.sequence);
+                    break;
+                }
+                self.objects.insert(object);
+                self.object_bytes = bytes;
+            }
+            raw_left = raw_left.saturating_sub(raw);
+            admitted.push(slice);
+        }
+        admitted
+    }
+}

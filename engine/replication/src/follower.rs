@@ -1,0 +1,369 @@
+//! The follower state of a partition: which fetched data to append, in what order, and what to request next.
+//!
+//! This module performs no I/O. Data from a fetch response or an object is passed to [`FollowerState::offer`]. After
+//! each append, the caller calls [`FollowerState::on_appended`] and drains [`FollowerState::take_ready`]. After each
+//! write it calls [`FollowerState::on_written`] and fetches again.
+//!
+//! Data is accepted only if it was requested in the current leader epoch and generation, and continues the log exactly
+//! (R7, R9). The high watermark never exceeds the written offset, and decreases only on truncation.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
+use sakia_protocol::planted::{Planted, is_planted};
+
+use super::limits::{WAITING_BYTES_MAX, WAITING_SLICES_MAX};
+
+/// Whole record batches received for a partition, from an object or directly from the leader.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FetchedSlice {
+    /// The partition generation at the time of the request.
+    pub generation: u64,
+    /// The leader epoch of all batches according to the object's manifest, which is verified on append (R5). `None` for
+    /// batches from a fetch response, which may span epochs.
+    pub slice_epoch: Option<LeaderEpoch>,
+    /// The offset of the first record.
+    pub base: Offset,
+    /// The offset after the last record.
+    pub next: Offset,
+    /// The encoded batches.
+    pub bytes: Bytes,
+}
+
+/// The outcome of offering a slice to the follower.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Offer {
+    /// Append the slice now, skipping batches that the log already has (see [`first_needed`]).
+    Append(FetchedSlice),
+    /// The slice arrived out of order and is buffered until its predecessor is appended.
+    Waits,
+    /// The slice is not needed and was dropped.
+    Dropped(Dropped),
+    /// The reorder buffer is full, so the slice was dropped. A new fetch session must request it again.
+    NoRoom,
+}
+
+/// The reason that a slice was not needed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Dropped {
+    /// It was requested in an earlier generation (R7).
+    Stale,
+    /// It belongs to another leader epoch. Only slices of the current epoch are certain to be in the leader's log.
+    OtherEpoch,
+    /// The log already contains all of its records.
+    Held,
+    /// The same slice is already buffered.
+    Waits,
+}
+
+/// The state of a follower in one leader epoch.
+#[derive(Clone, Debug)]
+pub struct FollowerState {
+    leader: BrokerId,
+    leader_epoch: LeaderEpoch,
+    generation: u64,
+    appended: Offset,
+    stored: Offset,
+    /// The log end offset at the start of this leader epoch or after the last truncation.
+    inherited: Offset,
+    high_watermark: Offset,
+    leader_high_watermark: Offset,
+    /// The highest high watermark received from the current leader.
+    told: Option<Offset>,
+    leader_log_start: Option<Offset>,
+    bytes_until: Option<Offset>,
+    waiting: BTreeMap<Offset, FetchedSlice>,
+    waiting_bytes: usize,
+}
+
+/// The initial state of a follower in a new leader epoch.
+#[derive(Clone, Copy, Debug)]
+pub struct Following {
+    /// The broker that leads the partition.
+    pub leader: BrokerId,
+    /// The current leader epoch.
+    pub leader_epoch: LeaderEpoch,
+    /// The partition's generation, which identifies stale results (R7).
+    pub generation: u64,
+    /// The offset after the last appended record.
+    pub appended: Offset,
+    /// The offset after the last record written to disk.
+    pub stored: Offset,
+    /// The last high watermark known to this replica.
+    pub high_watermark: Offset,
+}
+
+impl FollowerState {
+    /// Creates the state for following a new leader.
+    #[must_use]
+    pub fn new(following: Following) -> Self {
+        assert!(following.stored <= following.appended, "written offset must not exceed the log end offset");
+        let high_watermark = following.high_watermark.min(following.stored);
+        Self {
+            leader: following.leader,
+            leader_epoch: following.leader_epoch,
+            generation: following.generation,
+            appended: following.appended,
+            stored: following.stored,
+            inherited: following.appended,
+            high_watermark,
+            leader_high_watermark: high_watermark,
+            told: None,
+            leader_log_start: None,
+            bytes_until: None,
+            waiting: BTreeMap::new(),
+            waiting_bytes: 0,
+        }
+    }
+
+    /// Returns the broker that leads the partition.
+    #[must_use]
+    pub fn leader(&self) -> BrokerId {
+        self.leader
+    }
+
+    /// Returns the leader epoch being followed.
+    #[must_use]
+    pub fn leader_epoch(&self) -> LeaderEpoch {
+        self.leader_epoch
+    }
+
+    /// Returns the partition generation of this state.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Returns the written offset, which is the next fetch offset (R1).
+    #[must_use]
+    pub fn stored(&self) -> Offset {
+        self.stored
+    }
+
+    /// Returns whether the follower may fetch, which requires that all records from earlier leaders have been written.
+    ///
+    /// A fetch from below the log end offset would check only part of the log for divergence. New records could then be
+    /// appended after a suffix that the leader never had.
+    #[must_use]
+    pub fn may_ask(&self) -> bool {
+        self.stored >= self.inherited
+    }
+
+    /// Returns the offset after the last appended record.
+    #[must_use]
+    pub fn appended(&self) -> Offset {
+        self.appended
+    }
+
+    /// Returns the local high watermark, which may have been learned from an earlier leader.
+    #[must_use]
+    pub fn high_watermark(&self) -> Offset {
+        self.high_watermark
+    }
+
+    /// Returns the offset below which consumers may read from this replica, or `None` until the current leader reports
+    /// a high watermark. An earlier leader's value is not used, because an unclean election may have discarded those
+    /// records (R25).
+    #[must_use]
+    pub fn served_below(&self) -> Option<Offset> {
+        if is_planted(Planted::ServedUntold) {
+            return Some(self.stored);
+        }
+        self.told.map(|told| told.min(self.stored))
+    }
+
+    /// Returns the highest high watermark received from the current leader, or `None` while it is unreachable.
+    #[must_use]
+    pub fn told(&self) -> Option<Offset> {
+        self.told
+    }
+
+    /// Discards the leader's reported high watermark until the leader responds again.
+    pub fn on_silence(&mut self) {
+        self.told = None;
+    }
+
+    /// Returns the leader's log start offset, once it has been received.
+    #[must_use]
+    pub fn leader_log_start(&self) -> Option<Offset> {
+        self.leader_log_start
+    }
+
+    /// Returns the offset below which direct replication is required. Every fetch carries it until the log is written
+    /// up to it.
+    #[must_use]
+    pub fn bytes_until(&self) -> Option<Offset> {
+        self.bytes_until
+    }
+
+    /// Returns the total size of the slices in the reorder buffer.
+    #[must_use]
+    pub fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes
+    }
+
+    /// Records the leader's high watermark and log start offset. Returns the local high watermark if it advanced.
+    pub fn on_leader(&mut self, high_watermark: Offset, log_start: Offset) -> Option<Offset> {
+        self.told = self.told.max(Some(high_watermark));
+        self.leader_high_watermark = self.leader_high_watermark.max(high_watermark);
+        self.leader_log_start = self.leader_log_start.max(Some(log_start));
+        self.advance()
+    }
+
+    /// Decides whether a received slice is appended, buffered or dropped.
+    pub fn offer(&mut self, slice: FetchedSlice) -> Offer {
+        assert!(slice.base < slice.next, "slice must contain at least one record");
+        let any = is_planted(Planted::OldResultApplied);
+        if slice.generation != self.generation && !any {
+            return Offer::Dropped(Dropped::Stale);
+        }
+        let any_epoch = any || is_planted(Planted::IndexNotCut);
+        if slice.slice_epoch.is_some_and(|epoch| epoch != self.leader_epoch) && !any_epoch {
+            return Offer::Dropped(Dropped::OtherEpoch);
+        }
+        if slice.next <= self.appended {
+            return Offer::Dropped(Dropped::Held);
+        }
+        if slice.base <= self.appended {
+            return Offer::Append(slice);
+        }
+        self.keep(slice)
+    }
+
+    fn keep(&mut self, slice: FetchedSlice) -> Offer {
+        if self.waiting.get(&slice.base).is_some_and(|held| held.next >= slice.next) {
+            return Offer::Dropped(Dropped::Waits);
+        }
+        let full = self.waiting_bytes + slice.bytes.len() > WAITING_BYTES_MAX;
+        if full || self.waiting.len() >= WAITING_SLICES_MAX {
+            return Offer::NoRoom;
+        }
+        self.waiting_bytes += slice.bytes.len();
+        if let Some(shorter) = self.waiting.insert(slice.base, slice) {
+            self.waiting_bytes -= shorter.bytes.len();
+        }
+        Offer::Waits
+    }
+
+    /// Records the new log end offset after an append.
+    pub fn on_appended(&mut self, appended: Offset) {
+        assert!(appended >= self.appended, "log end offset must not decrease: {appended} after {}", self.appended);
+        self.appended = appended;
+    }
+
+    /// Removes and returns a buffered slice that can now be appended. Call this after each append until it returns
+    /// `None`.
+    pub fn take_ready(&mut self) -> Option<FetchedSlice> {
+        while let Some(first) = self.waiting.first_entry().filter(|first| *first.key() <= self.appended) {
+            let slice = first.remove();
+            self.waiting_bytes -= slice.bytes.len();
+            if slice.next > self.appended {
+                return Some(slice);
+            }
+        }
+        None
+    }
+
+    /// Records a completed write. Returns the high watermark if it advanced.
+    pub fn on_stored(&mut self, stored: Offset) -> Option<Offset> {
+        assert!(stored >= self.stored, "written offset must not decrease: {stored} after {}", self.stored);
+        assert!(stored <= self.appended, "written offset must not exceed the log end offset");
+        self.stored = stored;
+        if self.bytes_until.is_some_and(|until| stored >= until) {
+            self.bytes_until = None;
+        }
+        self.advance()
+    }
+
+    /// Requests direct replication for at least the next batch, because its object cannot be read (R12). Later objects
+    /// are still accepted, so the follower returns to the remote WAL automatically.
+    pub fn ask_bytes(&mut self) {
+        self.bytes_until = self.bytes_until.max(Some(self.appended.next()));
+    }
+
+    /// Records that the log was truncated or reset to `end`. The new generation invalidates all outstanding requests.
+    pub fn on_truncated(&mut self, end: Offset, generation: u64) {
+        assert!(generation > self.generation, "truncation must start a new generation");
+        self.generation = generation;
+        self.appended = end;
+        self.stored = end;
+        self.inherited = end;
+        self.high_watermark = self.high_watermark.min(end);
+        // The value may come from an earlier leader and cover truncated records. Only the current leader can commit
+        // their replacements.
+        self.leader_high_watermark = self.leader_high_watermark.min(end);
+        self.told = None;
+        self.bytes_until = None;
+        self.waiting.clear();
+        self.waiting_bytes = 0;
+    }
+
+    /// Records that the log was reset to the leader's log start offset, above its previous end. Returns the high
+    /// watermark if it advanced.
+    pub fn on_restarted(&mut self, start: Offset, generation: u64) -> Option<Offset> {
+        self.on_truncated(start, generation);
+        self.advance()
+    }
+
+    fn advance(&mut self) -> Option<Offset> {
+        let reached = self.leader_high_watermark.min(self.stored);
+        if reached <= self.high_watermark {
+            return None;
+        }
+        self.high_watermark = reached;
+        Some(reached)
+    }
+}
+
+/// The offset range and leader epoch of one batch in a slice.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct BatchSpan {
+    /// The offset of the first record.
+    pub base: Offset,
+    /// The offset after the last record.
+    pub next: Offset,
+    /// The leader epoch in the batch header.
+    pub leader_epoch: LeaderEpoch,
+}
+
+/// A slice's batches contradict its manifest or the local log. This indicates a bug, or corruption that the checksums
+/// missed. The follower falls back to direct replication.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Misfit {
+    /// A batch does not start at the log end offset.
+    #[error("batch {base}..{next} does not start at the log end offset {end}")]
+    Base { base: Offset, next: Offset, end: Offset },
+    /// A batch's leader epoch differs from that of its slice (R5).
+    #[error("batch at offset {base} has leader epoch {found}, but its slice has {slice}")]
+    Epoch { base: Offset, found: LeaderEpoch, slice: LeaderEpoch },
+}
+
+/// Returns the number of leading batches that the log already contains. The remaining batches must continue exactly at
+/// `end` (R9).
+///
+/// `slice_epoch` is the epoch from the manifest, or `None` for directly replicated batches, which may span epochs.
+///
+/// # Errors
+/// Returns a [`SliceMismatch`] if a batch has an unexpected offset or leader epoch.
+pub fn first_needed(
+    batches: impl IntoIterator<Item = BatchSpan>,
+    end: Offset,
+    slice_epoch: Option<LeaderEpoch>,
+) -> Result<usize, Misfit> {
+    let mut expected = end;
+    let mut held = 0;
+    for batch in batches {
+        if let Some(slice) = slice_epoch.filter(|epoch| *epoch != batch.leader_epoch) {
+            return Err(Misfit::Epoch { base: batch.base, found: batch.leader_epoch, slice });
+        }
+        if batch.next <= end {
+            held += 1;
+        } else if batch.base == expected {
+            expected = batch.next;
+        } else {
+            return Err(Misfit::Base { base: batch.base, next: batch.next, end: expected });
+        }
+    }
+    Ok(held)
+}

@@ -1,0 +1,491 @@
+//! The leader state of a partition: the ISR, the high watermark and acks=all.
+//!
+//! This module performs no I/O. Local writes and follower fetches advance the high watermark, which releases acks=all
+//! responses and exposes records to consumers. How it is computed depends on the ack mode:
+//! - In `replica` mode, it is the minimum written offset over every replica that is in the ISR, is in a pending ISR, or
+//!   is eligible to join (R11).
+//! - In `object` mode, it is the end of the records in the bucket, and the ISR has no effect (R18).
+//! - During a switch between the modes, it is the smaller of the two (R19).
+//!
+//! The high watermark never decreases within a leader epoch. In `replica` mode it never exceeds the written offset of
+//! an ISR member, whichever pending ISR change is committed.
+
+use std::time::Duration;
+
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch};
+use sakia_protocol::planted::{Planted, is_planted};
+use sakia_remote::wal_tag::FetchPlace;
+
+use super::ack_switch::{AckRule, AckSwitch};
+use super::fetch_plan::CheckedFetch;
+use super::hand_over::{HandOver, Move};
+use super::limits::{ISR_CONFIRM_AFTER, PENDING_ISR_MAX};
+use super::progress::{FetchVerdict, HandedBy, Progress, Taken};
+
+/// The initial state of a leader in a new leader epoch.
+#[derive(Clone, Debug)]
+pub struct Leadership {
+    /// This broker's id.
+    pub me: BrokerId,
+    /// This broker's broker epoch.
+    pub my_epoch: BrokerEpoch,
+    /// The new leader epoch.
+    pub leader_epoch: LeaderEpoch,
+    /// The log end offset at the start of the leader epoch.
+    pub epoch_start: Offset,
+    /// The version of the partition's metadata record.
+    pub partition_epoch: PartitionEpoch,
+    /// The partition's generation, which identifies stale results (R7).
+    pub generation: u64,
+    /// The assigned replicas, including this broker.
+    pub replicas: Vec<BrokerId>,
+    /// The ISR as committed by the controller.
+    pub isr: Vec<BrokerId>,
+    /// The brokers that are neither fenced nor shutting down, with their broker epochs.
+    pub live: Vec<(BrokerId, BrokerEpoch)>,
+    /// The value of `min.insync.replicas`.
+    pub min_insync: usize,
+    /// The value of `replica.lag.time.max.ms`.
+    pub lag_max: Duration,
+    /// The last high watermark known to this replica.
+    pub high_watermark: Offset,
+    /// The written offset of the local log.
+    pub stored: Offset,
+    /// Where records must be written before acks=all is acknowledged.
+    pub ack_rule: AckRule,
+}
+
+/// The status of an acks=all produce request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AcksAll {
+    /// The high watermark has not reached the records yet.
+    Waiting,
+    /// The records are committed and can be acknowledged.
+    Ready,
+    /// The records are committed, but the ISR has shrunk below the minimum: `NOT_ENOUGH_REPLICAS_AFTER_APPEND` (20).
+    TooFew,
+}
+
+/// A partition change to send to the controller in an AlterPartition request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct IsrProposal {
+    /// The leader epoch in which the change is proposed.
+    pub leader_epoch: LeaderEpoch,
+    /// The partition epoch on which the change is based. The controller rejects the change if it is outdated.
+    pub partition_epoch: PartitionEpoch,
+    /// The proposed ISR in ascending order, with broker epochs.
+    pub isr: Vec<(BrokerId, BrokerEpoch)>,
+    /// The kind of change.
+    pub proposed: Proposed,
+}
+
+/// The kind of change that a leader proposes to the controller.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Proposed {
+    /// Set the ISR.
+    Members,
+    /// Transfer leadership to another ISR member.
+    Leader(HandOver),
+    /// Switch the ack mode.
+    Ack(AckSwitch),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct PendingIsr {
+    pub(super) members: Vec<BrokerId>,
+    pub(super) proposed: Proposed,
+    pub(super) sent: u32,
+    pub(super) since: Duration,
+}
+
+/// The state of a leader in one leader epoch.
+#[derive(Clone, Debug)]
+pub struct LeaderState {
+    me: BrokerId,
+    my_epoch: BrokerEpoch,
+    leader_epoch: LeaderEpoch,
+    epoch_start: Offset,
+    partition_epoch: PartitionEpoch,
+    generation: u64,
+    isr: Vec<BrokerId>,
+    pub(super) pending: Vec<PendingIsr>,
+    /// The leadership transfer in progress, if any.
+    pub(super) planned: Option<Move>,
+    followers: Vec<Progress>,
+    min_insync: usize,
+    lag_max: Duration,
+    stored: Offset,
+    ack_rule: AckRule,
+    high_watermark: Offset,
+}
+
+impl LeaderState {
+    /// Creates the state for a new leader epoch. Follower offsets start out unknown, so the high watermark does not
+    /// advance until every ISR member has fetched.
+    #[must_use]
+    pub fn new(leadership: Leadership, now: Duration) -> Self {
+        let me = leadership.me;
+        assert!(leadership.isr.contains(&me), "leader must be in the ISR");
+        assert!(leadership.replicas.contains(&me), "leader must be an assigned replica");
+        let mut state = Self {
+            me,
+            my_epoch: leadership.my_epoch,
+            leader_epoch: leadership.leader_epoch,
+            epoch_start: leadership.epoch_start,
+            partition_epoch: leadership.partition_epoch,
+            generation: leadership.generation,
+            isr: sorted(leadership.isr),
+            pending: Vec::new(),
+            planned: None,
+            followers: Vec::new(),
+            min_insync: leadership.min_insync,
+            lag_max: leadership.lag_max,
+            stored: leadership.stored,
+            ack_rule: leadership.ack_rule,
+            // After a power loss, the log may end below the checkpointed high watermark.
+            high_watermark: leadership.high_watermark.min(leadership.stored),
+        };
+        state.set_replicas(&leadership.replicas, now);
+        for (broker, epoch) in leadership.live {
+            state.on_broker_change(broker, Some(epoch));
+        }
+        state.advance(now);
+        state
+    }
+
+    /// Returns the current leader epoch.
+    #[must_use]
+    pub fn leader_epoch(&self) -> LeaderEpoch {
+        self.leader_epoch
+    }
+
+    /// Returns the log end offset at the start of the leader epoch.
+    #[must_use]
+    pub fn epoch_start(&self) -> Offset {
+        self.epoch_start
+    }
+
+    /// Returns the partition generation of this state.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Returns the committed ISR in ascending order.
+    #[must_use]
+    pub fn isr(&self) -> &[BrokerId] {
+        &self.isr
+    }
+
+    /// Returns the written offset of the local log.
+    #[must_use]
+    pub fn stored(&self) -> Offset {
+        self.stored
+    }
+
+    /// Returns the offset below which records are committed and visible to consumers.
+    #[must_use]
+    pub fn high_watermark(&self) -> Offset {
+        self.high_watermark
+    }
+
+    /// Returns the progress of every assigned replica other than this one.
+    #[must_use]
+    pub fn followers(&self) -> &[Progress] {
+        &self.followers
+    }
+
+    /// Returns the progress of one follower.
+    #[must_use]
+    pub fn progress(&self, broker: BrokerId) -> Option<&Progress> {
+        self.followers.iter().find(|follower| follower.broker == broker)
+    }
+
+    /// Returns the smallest log start offset of this replica (`own`) and the live followers. DeleteRecords waits for it
+    /// to advance.
+    #[must_use]
+    pub fn low_watermark(&self, own: Offset) -> Offset {
+        let alive = self.followers.iter().filter(|follower| follower.registered.is_some());
+        alive.map(|follower| follower.log_start().unwrap_or(Offset::ZERO)).fold(own, Offset::min)
+    }
+
+    /// Records a completed local write. Returns the high watermark if it advanced.
+    pub fn on_stored(&mut self, stored: Offset, now: Duration) -> Option<Offset> {
+        assert!(stored >= self.stored, "leader's written offset must not decrease: {stored} after {}", self.stored);
+        self.stored = stored;
+        self.advance(now)
+    }
+
+    /// Records that all records below `end`, and all earlier objects in the WAL stream, are in the bucket. Returns the
+    /// high watermark if it advanced.
+    pub fn on_in_bucket(&mut self, end: Offset, now: Duration) -> Option<Offset> {
+        let before = self.ack_rule.in_bucket();
+        assert!(
+            before.is_some_and(|before| before <= end),
+            "uploaded offset must not decrease: {end} after {before:?}"
+        );
+        self.ack_rule = self.ack_rule.reached(end);
+        self.advance(now)
+    }
+
+    /// Returns where records must be written before acks=all is acknowledged.
+    #[must_use]
+    pub fn ack_rule(&self) -> AckRule {
+        self.ack_rule
+    }
+
+    /// Changes the ack rule. Returns the high watermark if it advanced.
+    pub fn set_ack_rule(&mut self, ack_rule: AckRule, now: Duration) -> Option<Offset> {
+        self.ack_rule = ack_rule;
+        self.advance(now)
+    }
+
+    /// Updates a follower's progress from a validated fetch, unless the fetch is stale (R11).
+    pub fn on_follower_fetch(&mut self, fetch: &CheckedFetch, now: Duration) -> FetchVerdict {
+        assert_eq!(
+            fetch.fetch().leader_epoch,
+            Some(self.leader_epoch),
+            "fetch must have been validated in this leader epoch"
+        );
+        let (broker, stored) = (fetch.fetch().broker, self.stored);
+        let Some(follower) = self.followers.iter_mut().find(|follower| follower.broker == broker) else {
+            return FetchVerdict::NotAReplica;
+        };
+        match follower.take(fetch, stored, now) {
+            Taken::Stale => FetchVerdict::Stale,
+            Taken::Taken => FetchVerdict::Taken { high_watermark: self.advance(now) },
+        }
+    }
+
+    /// Records that a fetch response covered everything below `next`. Ignored if the follower has sent a newer fetch
+    /// since.
+    pub fn on_handed(&mut self, broker: BrokerId, place: FetchPlace, (next, by): (Offset, HandedBy), now: Duration) {
+        let follower = self.followers.iter_mut().find(|follower| follower.broker == broker);
+        if let Some(follower) = follower.filter(|follower| follower.place() == Some(place)) {
+            follower.hand(next, by, now);
+        }
+    }
+
+    /// Updates a follower's broker epoch from the cluster metadata. `None` means that it is fenced, shutting down or
+    /// unregistered.
+    pub fn on_broker_change(&mut self, broker: BrokerId, registered: Option<BrokerEpoch>) {
+        if let Some(follower) = self.followers.iter_mut().find(|follower| follower.broker == broker) {
+            follower.registered = registered;
+        }
+    }
+
+    /// Applies a new partition record with the same leader epoch. Returns the high watermark if it advanced.
+    ///
+    /// This clears all pending proposals. Each was based on an older partition epoch, so it either caused this change
+    /// or will be rejected.
+    pub fn on_partition_change(&mut self, change: PartitionChange, now: Duration) -> Option<Offset> {
+        if change.partition_epoch <= self.partition_epoch {
+            return None;
+        }
+        assert!(change.isr.contains(&self.me), "leader must remain in the ISR");
+        self.partition_epoch = change.partition_epoch;
+        self.isr = sorted(change.isr);
+        self.pending.clear();
+        self.settle_move();
+        self.set_replicas(&change.replicas, now);
+        self.advance(now)
+    }
+
+    /// Applies a new `min.insync.replicas`. Returns the high watermark if it advanced.
+    pub fn set_min_insync(&mut self, min_insync: usize, now: Duration) -> Option<Offset> {
+        self.min_insync = min_insync;
+        self.advance(now)
+    }
+
+    /// Re-evaluates the high watermark, which may have been waiting for an ISR candidate that has since fallen behind.
+    /// Returns it if it advanced.
+    pub fn on_time(&mut self, now: Duration) -> Option<Offset> {
+        self.advance(now)
+    }
+
+    /// Returns whether an acks=all append is allowed. If not, it fails with `NOT_ENOUGH_REPLICAS` (19).
+    #[must_use]
+    pub fn has_enough_replicas(&self) -> bool {
+        self.spare_replicas().is_none_or(|spare| spare >= 0)
+    }
+
+    /// Returns the ISR size minus the size that acks=all requires, which is negative below the minimum. Returns `None`
+    /// if acks=all does not wait for replicas.
+    #[must_use]
+    pub fn spare_replicas(&self) -> Option<isize> {
+        let needed = self.min_insync.min(self.followers.len() + 1);
+        self.ack_rule.asks_replicas().then(|| self.isr.len().cast_signed() - needed.cast_signed())
+    }
+
+    /// Returns the status of an acks=all request whose records end at `end`.
+    #[must_use]
+    pub fn acks_all(&self, end: Offset) -> AcksAll {
+        match self.high_watermark >= end {
+            false => AcksAll::Waiting,
+            true if self.has_enough_replicas() => AcksAll::Ready,
+            true => AcksAll::TooFew,
+        }
+    }
+
+    /// Proposes removing the followers that have lagged for longer than `replica.lag.time.max.ms`. Returns `None` if
+    /// there are none or a proposal is pending.
+    pub fn isr_shrink(&mut self, now: Duration) -> Option<IsrProposal> {
+        let (stored, lag_max) = (self.stored, self.lag_max);
+        let stays = |broker: &BrokerId| {
+            *broker == self.me || self.progress(*broker).is_some_and(|f| f.is_caught_up(stored, now, lag_max))
+        };
+        // Avoid allocating in the common case, because this runs ten times a second for each partition.
+        if self.isr.iter().all(stays) {
+            return None;
+        }
+        let members = self.isr.iter().copied().filter(stays).collect();
+        self.propose(members, now)
+    }
+
+    /// Proposes adding the followers that have reached both the high watermark and the start of this epoch, and that
+    /// fetch with their current broker epoch. Returns `None` if there are none or a proposal is pending.
+    pub fn isr_expand(&mut self, now: Duration) -> Option<IsrProposal> {
+        let goal = self.high_watermark.max(self.epoch_start);
+        let joins = |follower: &&Progress| {
+            !self.isr.contains(&follower.broker)
+                && follower.live_epoch().is_some()
+                && follower.end().is_some_and(|end| end >= goal)
+        };
+        let joiners: Vec<BrokerId> = self.followers.iter().filter(joins).map(|follower| follower.broker).collect();
+        if joiners.is_empty() {
+            return None;
+        }
+        self.propose(self.isr.iter().copied().chain(joiners).collect(), now)
+    }
+
+    /// Returns the latest pending proposal whose members are all alive, to resend after a lost response. Only a new
+    /// partition epoch shows whether it was applied.
+    pub fn isr_retry(&mut self) -> Option<IsrProposal> {
+        let candidates = self.pending.iter().enumerate().rev();
+        let (place, proposal) =
+            candidates.filter_map(|(place, pending)| Some((place, self.proposal(&pending.members)?))).next()?;
+        self.pending[place].sent += 1;
+        Some(proposal)
+    }
+
+    /// Proposes the unchanged ISR if a proposal has been unresolved for longer than [`ISR_CONFIRM_AFTER`]. This bumps
+    /// the partition epoch, which resolves all pending proposals.
+    pub fn isr_confirm(&mut self, now: Duration) -> Option<IsrProposal> {
+        let overdue = self.pending.last().is_some_and(|last| now.saturating_sub(last.since) > ISR_CONFIRM_AFTER);
+        if !overdue || self.pending.len() >= PENDING_ISR_MAX {
+            return None;
+        }
+        self.propose_beside(Proposed::Members, now)
+    }
+
+    /// Handles the controller's definitive rejection of a proposal, as opposed to a network failure. A proposal that
+    /// was sent more than once stays pending, because another copy may still be applied (R11).
+    pub fn on_refused(&mut self, proposal: &IsrProposal, now: Duration) -> Option<Offset> {
+        if proposal.partition_epoch != self.partition_epoch || proposal.leader_epoch != self.leader_epoch {
+            return None;
+        }
+        let members: Vec<BrokerId> = proposal.isr.iter().map(|(broker, _)| *broker).collect();
+        let is_it = |pending: &PendingIsr| pending.members == members && pending.proposed == proposal.proposed;
+        self.pending.retain(|pending| !is_it(pending) || pending.sent > 1);
+        self.settle_move();
+        self.advance(now)
+    }
+
+    /// Returns whether a proposal is waiting for a new partition epoch.
+    #[must_use]
+    pub fn is_isr_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    fn propose(&mut self, members: Vec<BrokerId>, now: Duration) -> Option<IsrProposal> {
+        if !self.pending.is_empty() {
+            return None;
+        }
+        let members = sorted(members);
+        let proposal = self.proposal(&members)?;
+        self.pending.push(PendingIsr { members, proposed: Proposed::Members, sent: 1, since: now });
+        Some(proposal)
+    }
+
+    /// Proposes a change together with the current ISR, so that it is applied only if the ISR is still the same.
+    pub(super) fn propose_beside(&mut self, proposed: Proposed, now: Duration) -> Option<IsrProposal> {
+        let members = self.isr.clone();
+        let proposal = self.proposal(&members)?;
+        self.pending.push(PendingIsr { members, proposed, sent: 1, since: now });
+        Some(IsrProposal { proposed, ..proposal })
+    }
+
+    /// Builds a proposal for `members`. Returns `None` if one of them is fenced, since the controller is about to
+    /// remove it.
+    pub(super) fn proposal(&self, members: &[BrokerId]) -> Option<IsrProposal> {
+        let with_epoch = |broker: &BrokerId| {
+            let epoch = if *broker == self.me { Some(self.my_epoch) } else { self.progress(*broker)?.registered };
+            Some((*broker, epoch?))
+        };
+        let isr = members.iter().map(with_epoch).collect::<Option<Vec<_>>>()?;
+        let (leader_epoch, partition_epoch) = (self.leader_epoch, self.partition_epoch);
+        Some(IsrProposal { leader_epoch, partition_epoch, isr, proposed: Proposed::Members })
+    }
+
+    fn set_replicas(&mut self, replicas: &[BrokerId], now: Duration) {
+        self.followers.retain(|follower| replicas.contains(&follower.broker));
+        for broker in replicas.iter().copied().filter(|broker| *broker != self.me) {
+            if self.progress(broker).is_none() {
+                let caught_up = self.isr.contains(&broker).then_some(now);
+                self.followers.push(Progress::unknown(broker, caught_up));
+            }
+        }
+    }
+
+    /// Returns whether the high watermark must wait for this follower.
+    fn counts(&self, follower: &Progress, now: Duration) -> bool {
+        let broker = follower.broker;
+        if is_planted(Planted::PendingMemberIgnored) {
+            return self.isr.contains(&broker);
+        }
+        let may_be_member =
+            self.isr.contains(&broker) || self.pending.iter().any(|pending| pending.members.contains(&broker));
+        let joins_soon = || follower.live_epoch().is_some() && follower.is_caught_up(self.stored, now, self.lag_max);
+        may_be_member || joins_soon()
+    }
+
+    /// Returns the minimum written offset of this replica and all followers that the high watermark waits for. Returns
+    /// `None` if one of them has not fetched in this epoch.
+    pub(super) fn held_by_replicas(&self, now: Duration) -> Option<Offset> {
+        let mut counted = self.followers.iter().filter(|follower| self.counts(follower, now));
+        counted.try_fold(self.stored, |held, follower| Some(held.min(follower.end()?)))
+    }
+
+    fn advance(&mut self, now: Duration) -> Option<Offset> {
+        if !self.has_enough_replicas() {
+            return None;
+        }
+        // Cap at the local written offset, because consumers are served from this log.
+        let mut reached = self.ack_rule.in_bucket().map_or(self.stored, |end| end.min(self.stored));
+        if self.ack_rule.asks_replicas() {
+            reached = reached.min(self.held_by_replicas(now)?);
+        }
+        if reached <= self.high_watermark {
+            return None;
+        }
+        self.high_watermark = reached;
+        Some(reached)
+    }
+}
+
+/// The updated fields of a partition's metadata record.
+#[derive(Clone, Debug)]
+pub struct PartitionChange {
+    /// The version of the record.
+    pub partition_epoch: PartitionEpoch,
+    /// The ISR as committed by the controller.
+    pub isr: Vec<BrokerId>,
+    /// The assigned replicas, including the leader.
+    pub replicas: Vec<BrokerId>,
+}
+
+fn sorted(mut brokers: Vec<BrokerId>) -> Vec<BrokerId> {
+    brokers.sort_unstable();
+    brokers.dedup();
+    brokers
+}

@@ -1,0 +1,291 @@
+//! The WAL index, which maps offsets to WAL objects for all partitions of a shard. The leader serves references from
+//! it.
+//!
+//! This module performs no I/O. A leader inserts a slice after its PUT completes, and a follower after appending it
+//! ([`WalIndex::insert`]). Lookups use [`WalIndex::references_from`].
+//!
+//! A slice is inserted only if the local log contains its whole range in the same leader epoch, and truncation removes
+//! it, so lookups need no further validation (R8). Slices below an advancing log start offset stay until they expire,
+//! because fetches for them are rejected earlier. The slices of a partition never overlap, and a lookup never crosses a
+//! gap, even if a later slice was published first.
+//!
+//! A recent slice takes about 140 bytes. The shard's oldest slices move to a compact tier of one or two bytes each
+//! (`compact_slices`). When the memory budget is reached, the oldest objects are evicted for all partitions.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use sakia_protocol::epoch_cache::EpochCache;
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::planted::{Planted, is_planted};
+use sakia_remote::ObjectReference;
+use sakia_remote::object::SliceHeader;
+
+use super::limits::EXACT_SLICES_PART;
+use super::old_slices::{OldObjects, OldSlices};
+
+/// One partition's records in one WAL object. For a slice from the compact tier, the byte range covers all record data
+/// in the object and the length is an average.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct IndexedSlice {
+    /// The object that contains the slice.
+    pub object: ObjectReference,
+    /// The position of the slice's first byte in the object.
+    pub start: u32,
+    /// The position after the slice's last byte. A GET must read at least this far.
+    pub end: u32,
+    /// The offset of the first record.
+    pub base: Offset,
+    /// The offset after the last record.
+    pub next: Offset,
+    /// The leader epoch shared by all batches.
+    pub leader_epoch: LeaderEpoch,
+    /// The size of the batches before object compression, which is what a follower has to buffer.
+    pub raw_length: u32,
+}
+
+impl IndexedSlice {
+    /// Creates an entry from a slice header in the object's manifest.
+    #[must_use]
+    pub fn new(object: ObjectReference, header: &SliceHeader) -> Self {
+        let position = |at: u64| u32::try_from(at).expect("positions in an object are below OBJECT_LENGTH_MAX");
+        Self {
+            object,
+            start: position(header.start),
+            end: position(header.end),
+            base: header.base,
+            next: header.next,
+            leader_epoch: header.leader_epoch,
+            raw_length: header.raw_length,
+        }
+    }
+}
+
+/// The extent and epochs of the local log, against which slices are validated (R8).
+#[derive(Clone, Copy, Debug)]
+pub struct HeldLog<'a> {
+    /// The first offset on the local disk.
+    pub local_start: Offset,
+    /// The offset after the last appended record. R1 allows unwritten records here.
+    pub appended: Offset,
+    /// The leader epoch cache.
+    pub epochs: &'a EpochCache,
+}
+
+impl HeldLog<'_> {
+    /// Returns whether the log contains all of `base..next` in exactly this epoch.
+    #[must_use]
+    pub fn holds(&self, base: Offset, next: Offset, epoch: LeaderEpoch) -> bool {
+        base >= self.local_start
+            && base < next
+            && next <= self.appended
+            && self.epochs.epoch_at(base) == Some(epoch)
+            && self.epochs.end_of(epoch, self.appended).is_some_and(|(found, end)| found == epoch && next <= end)
+    }
+}
+
+/// The outcome of inserting a slice into the index.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Indexed {
+    /// The slice was inserted.
+    Taken,
+    /// The partition is not open on this shard, or its generation has changed (R7).
+    Stale,
+    /// The local log does not contain the slice in that epoch (R8).
+    NotHeld,
+    /// The slice overlaps one that is already indexed.
+    Known,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    slice: IndexedSlice,
+    stamp: u64,
+}
+
+#[derive(Default, Debug)]
+struct Ring {
+    generation: u64,
+    /// The compact tier. All its slices precede those in `slices`.
+    old: OldSlices,
+    /// The exact tier, sorted by base offset.
+    slices: VecDeque<Entry>,
+}
+
+/// An entry in the shard's insertion-order queue. Entries of truncated slices stay until they reach the front.
+#[derive(Clone, Copy, Debug)]
+struct Arrival {
+    key: PartitionKey,
+    base: Offset,
+    stamp: u64,
+    at: Duration,
+}
+
+const SLICE_BYTES: usize = size_of::<Entry>() + size_of::<Arrival>();
+
+/// The WAL index of one shard.
+#[derive(Debug)]
+pub struct WalIndex {
+    bytes_max: usize,
+    /// The capacity of the exact tier.
+    slices_max: usize,
+    old: OldObjects,
+    rings: BTreeMap<PartitionKey, Ring>,
+    arrivals: VecDeque<Arrival>,
+    stamp: u64,
+}
+
+impl WalIndex {
+    /// Creates an empty index for broker `me`. `bytes_max` is this shard's share of `memory.wal.index.bytes`.
+    ///
+    /// The index is not persisted, so records from before a restart use direct replication.
+    #[must_use]
+    pub fn new(me: BrokerId, bytes_max: usize) -> Self {
+        let slices_max = (bytes_max / EXACT_SLICES_PART / SLICE_BYTES).max(1);
+        let old = OldObjects::new(me);
+        Self { bytes_max, slices_max, old, rings: BTreeMap::new(), arrivals: VecDeque::new(), stamp: 0 }
+    }
+
+    /// Registers a partition or updates its generation. Existing slices are kept, so a new leader can reference objects
+    /// that it read as a follower.
+    pub fn open(&mut self, key: PartitionKey, generation: u64) {
+        let ring = self.rings.entry(key).or_default();
+        assert!(generation >= ring.generation, "generation of {key} must not decrease");
+        ring.generation = generation;
+    }
+
+    /// Removes a partition and its slices from the index.
+    pub fn close(&mut self, key: PartitionKey) {
+        self.rings.remove(&key);
+    }
+
+    /// Inserts a slice whose object has been uploaded.
+    pub fn insert(
+        &mut self,
+        key: PartitionKey,
+        generation: u64,
+        slice: IndexedSlice,
+        log: HeldLog<'_>,
+        now: Duration,
+    ) -> Indexed {
+        assert!(slice.start < slice.end && slice.end <= slice.object.object_length, "slice must lie within its object");
+        let Some(ring) = self.rings.get_mut(&key).filter(|ring| ring.generation == generation) else {
+            return Indexed::Stale;
+        };
+        if !log.holds(slice.base, slice.next, slice.leader_epoch) {
+            return Indexed::NotHeld;
+        }
+        if slice.base < ring.old.end() {
+            // The PUT was so slow that later slices have already moved to the compact tier.
+            let is_taken = ring.old.insert(&slice, &mut self.old, now);
+            self.make_room();
+            return if is_taken { Indexed::Taken } else { Indexed::Known };
+        }
+        let place = ring.slices.partition_point(|entry| entry.slice.base < slice.base);
+        let before = place.checked_sub(1).map(|before| ring.slices[before].slice);
+        let after = ring.slices.get(place).map(|after| after.slice);
+        let overlaps = |known: &IndexedSlice| known.base < slice.next && slice.base < known.next;
+        if let Some(known) = before.filter(overlaps).or(after.filter(overlaps)) {
+            assert!(
+                known.leader_epoch == slice.leader_epoch || is_planted(Planted::IndexNotCut),
+                "indexed slice {}..{} survived a truncation: the log now has {}..{} in another epoch",
+                known.base,
+                known.next,
+                slice.base,
+                slice.next
+            );
+            return Indexed::Known;
+        }
+        self.stamp += 1;
+        ring.slices.insert(place, Entry { slice, stamp: self.stamp });
+        self.arrivals.push_back(Arrival { key, base: slice.base, stamp: self.stamp, at: now });
+        if self.arrivals.len() > self.slices_max {
+            self.age_oldest();
+            self.make_room();
+        }
+        Indexed::Taken
+    }
+
+    /// Moves the oldest inserted slice to the compact tier, along with any slices of its partition at lower offsets.
+    fn age_oldest(&mut self) {
+        let Some(oldest) = self.arrivals.pop_front() else { return };
+        let Some(ring) = self.rings.get_mut(&oldest.key) else { return };
+        let place = ring.slices.partition_point(|entry| entry.slice.base < oldest.base);
+        if ring.slices.get(place).is_some_and(|entry| entry.stamp == oldest.stamp) {
+            for entry in ring.slices.drain(..=place) {
+                ring.old.insert(&entry.slice, &mut self.old, oldest.at);
+            }
+        }
+    }
+
+    /// Evicts a sixteenth of the compact tier's objects while the index exceeds its budget. The share doubles each
+    /// round, because memory is freed only in whole blocks.
+    fn make_room(&mut self) {
+        let mut part = 16;
+        while self.bytes() > self.bytes_max && self.old.count() > 0 {
+            self.forget(self.old.count() / part + 1);
+            part = (part / 2).max(1);
+        }
+    }
+
+    /// Evicts the given number of the oldest objects, and their slices.
+    fn forget(&mut self, objects: usize) {
+        self.old.forget(objects);
+        self.old.stretches = self.rings.values_mut().map(|ring| ring.old.drop_forgotten(&self.old)).sum();
+    }
+
+    /// Evicts the slices inserted before `before`, because their objects may soon be deleted by retention (R22).
+    pub fn expire(&mut self, before: Duration) {
+        while self.arrivals.front().is_some_and(|oldest| oldest.at < before) {
+            self.age_oldest();
+        }
+        let due = self.old.older_than(before);
+        if due > 0 {
+            self.forget(due);
+        }
+    }
+
+    /// Removes every slice of a partition that extends past `end`, after a log truncation. Returns those from the exact
+    /// tier, newest first.
+    pub fn cut_end(&mut self, key: PartitionKey, end: Offset) -> Vec<IndexedSlice> {
+        let mut gone = Vec::new();
+        if let Some(ring) = self.rings.get_mut(&key) {
+            while let Some(last) = ring.slices.pop_back_if(|last| last.slice.next > end) {
+                gone.push(last.slice);
+            }
+            ring.old.cut_end(end);
+        }
+        gone
+    }
+
+    /// Returns the slice that contains `from` and the contiguous slices after it (R9).
+    pub fn references_from(&self, key: PartitionKey, from: Offset) -> impl Iterator<Item = IndexedSlice> {
+        let mut expected = None;
+        self.slices_from(key, from).take_while(move |slice| {
+            let fits = expected.map_or(slice.base <= from, |expected| slice.base == expected);
+            expected = Some(slice.next);
+            fits
+        })
+    }
+
+    /// Returns the first indexed offset at or above `from`. Direct replication is needed only up to there.
+    #[must_use]
+    pub fn next_held(&self, key: PartitionKey, from: Offset) -> Option<Offset> {
+        self.slices_from(key, from).next().map(|slice| slice.base.max(from))
+    }
+
+    /// Iterates over the slices that end after `from`, in offset order.
+    fn slices_from(&self, key: PartitionKey, from: Offset) -> impl Iterator<Item = IndexedSlice> {
+        let old = &self.old;
+        self.rings.get(&key).into_iter().flat_map(move |ring| {
+            let first = ring.slices.partition_point(|entry| entry.slice.next <= from);
+            ring.old.slices_from(from, old).chain(ring.slices.range(first..).map(|entry| entry.slice))
+        })
+    }
+
+    /// Returns the memory that the index counts against its budget.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.arrivals.len() * SLICE_BYTES + self.old.bytes()
+    }
+}

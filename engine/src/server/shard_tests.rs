@@ -1,0 +1,1461 @@
+//! Claims about owner shards, told what to do by messages as in a process: roles that change in the middle of something,
+//! topics that come again under an old name, what the controller says of an ISR.
+
+mod runs;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
+use sakia_io::sim::{Machine, World};
+use sakia_io::{
+    Class, Moment, Receiver, Reply, Sender, ShardSpec, Signal, Stream, mailbox, now, oneshot, sleep, spawn, timeout,
+};
+use sakia_log::checkpoint::decode_topic_id;
+use sakia_log::folder::PartitionFolder;
+use sakia_log::{AtLeastOne, Opening};
+use sakia_metadata::event::{PartitionChanged, TopicCreated, TopicDeleted};
+use sakia_metadata::image::{
+    BrokerImage, IsrMember, LeaderRecovery, Listener, PartitionImage, SecurityProtocol, Standing, TopicImage, WalAck,
+};
+use sakia_metadata::{Event, Image};
+use sakia_metrics::{Description, Registry};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::api::{ApiKey, Request as WireRequest};
+use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord, StampedTime};
+use sakia_protocol::codec::{Encode, Reader as WireReader, decode_exact};
+use sakia_protocol::fetch_view::Isolation;
+use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request, encode_response};
+use sakia_protocol::ids::{
+    BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, OffsetDelta, PartitionEpoch, PartitionIndex,
+    PartitionKey, Uuid,
+};
+use sakia_protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
+use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
+use sakia_protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
+use sakia_protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
+use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use sakia_protocol::messages::fetch::{
+    FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse, PartitionData, ReplicaState,
+};
+use sakia_protocol::messages::incremental_alter_configs::{
+    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
+};
+use sakia_protocol::messages::list_offsets::{
+    ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
+    ListOffsetsTopicResponse,
+};
+use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
+use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use sakia_remote::wal_tag::{Change, FetchPlace, WalRequest, Wants};
+use sakia_replication::IsrProposal;
+use sakia_replication::read_ahead::Through;
+
+use crate::counters::BrokerCounters;
+use crate::messages::{
+    Acks, Addresses, CombinerMessage, ConsumerReader, ControlMessage, FetchOrder, FetcherMessage, Followed,
+    PartitionRead, ProduceBatch, ProduceOrder, Produced, ReadResult, Reader, Refusal, ReplicaReader, Replicated,
+    ReplicatedBytes, ShardCheckpoint, ShardMessage,
+};
+use crate::placement::{Placement, ShardId};
+use crate::remote_wal::combiner::BucketState;
+use crate::replica_manager::{FolderState, ShardStart, run};
+use crate::rpc::{Peer, PeerAddress, RpcError};
+use crate::settings::Settings;
+
+const LIMIT: Duration = Duration::from_secs(120);
+const ME: BrokerId = BrokerId::new(1);
+/// Its fetcher lives on shard 0 of two.
+const OTHER: BrokerId = BrokerId::new(2);
+const TOPIC: &str = "orders";
+const PORT: u16 = 9092;
+
+/// Shards of one broker; those that are not real are played by the test.
+#[derive(Clone)]
+struct Broker {
+    addresses: Addresses,
+    failure: Signal,
+}
+
+struct Rig {
+    world: World,
+    machine: Machine,
+    broker: Broker,
+    /// Of the shards that the test plays.
+    played: Vec<Receiver<ShardMessage>>,
+    /// Index that each real shard has applied.
+    applied: Vec<Arc<AtomicI64>>,
+    control: Option<Receiver<ControlMessage>>,
+    registry: Registry,
+    /// What the last shard, which is always real, had the checkpoint files say.
+    saved: Rc<RefCell<ShardCheckpoint>>,
+    /// No more checkpoints are written.
+    is_ending: Rc<Cell<bool>>,
+}
+
+impl Rig {
+    /// A broker of two shards, of which the last `real` are real.
+    fn new(real: usize, folder: FolderState) -> Self {
+        Self::beside(None, real, folder)
+    }
+
+    /// The same with a combiner, which the test plays.
+    fn beside(combiner: Option<Sender<CombinerMessage>>, real: usize, folder: FolderState) -> Self {
+        let world = World::new(7);
+        let machine = world.machine("broker");
+        world.machine("other");
+        let (senders, mut inboxes): (Vec<_>, Vec<_>) = (0..2).map(|_| mailbox(1024)).unzip();
+        let (control, control_inbox) = mailbox(64);
+        let addresses = Addresses { shards: senders.into(), combiner, control };
+        let (checkpoint, mut checkpoints) = mailbox::<Reply<()>>(16);
+        let failure = Signal::new();
+        let settings = Arc::new(settings());
+        let registry = Registry::new();
+        let counters = Arc::new(BrokerCounters::new(&registry));
+        let applied: Vec<_> = (0..real).map(|_| Arc::new(AtomicI64::new(-1))).collect();
+        let played_count = inboxes.len() - real;
+        for (number, inbox) in inboxes.split_off(played_count).into_iter().enumerate() {
+            let start = ShardStart {
+                id: ShardId::new(played_count + number),
+                settings: settings.clone(),
+                inbox,
+                addresses: addresses.clone(),
+                counters: counters.clone(),
+                folder: folder.clone(),
+                listen: vec![SocketAddr::from(([0, 0, 0, 0], PORT))],
+                checkpoint: checkpoint.clone(),
+                applied: applied[number].clone(),
+                failure: failure.clone(),
+                bucket: BucketState::default(),
+                sessions: Arc::new(AtomicU64::new(1)),
+                connections: Arc::new(AtomicUsize::new(0)),
+                tier: None,
+            };
+            let spec = ShardSpec { name: format!("shard-{number}"), cpu: None };
+            machine.spawner().start(spec, Box::new(move || Box::pin(run(start)))).unwrap();
+        }
+        let saved = Rc::new(RefCell::new(ShardCheckpoint::default()));
+        let is_ending = Rc::new(Cell::new(false));
+        let (file, last, is_over) = (saved.clone(), addresses.shards[1].clone(), is_ending.clone());
+        world.spawn_client(&machine, async move {
+            sakia_io::fs::create_dir_all("/data".as_ref()).await.unwrap();
+            while let Some(written) = checkpoints.recv().await.filter(|_| !is_over.get()) {
+                let (reply, state) = oneshot();
+                if last.send(ShardMessage::Checkpoint { reply }).await.is_ok()
+                    && let Some(state) = state.await
+                {
+                    file.replace(state);
+                }
+                let _ = written.send(());
+            }
+        });
+        world.run_for(Duration::from_millis(50));
+        let broker = Broker { addresses, failure };
+        let (played, control) = (inboxes, Some(control_inbox));
+        Self { world, machine, broker, played, applied, control, registry, saved, is_ending }
+    }
+
+    fn run<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> T {
+        self.world.block_on(&self.machine, LIMIT, future).unwrap()
+    }
+}
+
+fn settings() -> Settings {
+    let texts = [
+        ("process.roles", "broker"),
+        ("node.id", "1"),
+        ("shards", "2"),
+        ("log.dirs", "/data"),
+        ("listeners", "PLAINTEXT://:9092"),
+        ("advertised.listeners", "PLAINTEXT://broker:9092"),
+        ("controller.quorum.voters", "9@control:9093"),
+        ("min.insync.replicas", "1"),
+    ];
+    let texts: BTreeMap<String, String> = texts.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    Settings::from_properties(&texts).unwrap().0
+}
+
+fn at(offset: i64) -> Offset {
+    Offset::new(offset)
+}
+
+fn epoch(number: i32) -> LeaderEpoch {
+    LeaderEpoch::new(number)
+}
+
+/// A key of a topic whose first partition lies on this shard. Keys of other numbers differ.
+fn key_on(shard: usize, number: u8) -> PartitionKey {
+    let keys = (0..=u8::MAX).map(|filler| {
+        let mut id = [filler; 16];
+        id[0] = number;
+        PartitionKey { topic_id: Uuid::from_bytes(id), partition: PartitionIndex::new(0) }
+    });
+    keys.into_iter().find(|key| Placement::new(2).owner(key) == ShardId::new(shard)).unwrap()
+}
+
+fn record(leader: BrokerId, leader_epoch: i32, partition_epoch: i32, isr: &[BrokerId]) -> PartitionImage {
+    let member = |broker: &BrokerId| IsrMember { broker: *broker, broker_epoch: BrokerEpoch::new(1) };
+    PartitionImage {
+        replicas: vec![ME, OTHER],
+        isr: isr.iter().map(member).collect(),
+        elr: Vec::new(),
+        emptied: Vec::new(),
+        runs: Vec::new(),
+        wal_ack: WalAck::Replica,
+        log_start: Offset::ZERO,
+        last_known_leader: None,
+        leader: Some(leader),
+        leader_epoch: epoch(leader_epoch),
+        partition_epoch: PartitionEpoch::new(partition_epoch),
+        recovery: LeaderRecovery::Recovered,
+    }
+}
+
+fn topic(key: PartitionKey, partition: PartitionImage) -> Event {
+    topic_of(key.topic_id, vec![partition])
+}
+
+fn topic_of(id: Uuid, partitions: Vec<PartitionImage>) -> Event {
+    let topic = TopicImage { id, name: TOPIC.to_owned(), configs: BTreeMap::default(), partitions };
+    Event::from(TopicCreated { topic: Arc::new(topic) })
+}
+
+/// A cluster of both brokers, active, and what the events bring.
+fn image(events: &[Event]) -> Arc<Image> {
+    let mut image = Image::default();
+    for (broker, host) in [(ME, "broker"), (OTHER, "other")] {
+        let listener = Listener {
+            name: "PLAINTEXT".to_owned(),
+            host: host.to_owned(),
+            port: PORT,
+            protocol: SecurityProtocol::Plaintext,
+        };
+        let registered = BrokerImage {
+            epoch: BrokerEpoch::new(1),
+            incarnation: Uuid::ZERO,
+            boot_id: Uuid::ZERO,
+            log_folders: Vec::new(),
+            rack: None,
+            listeners: vec![listener],
+            features: BTreeMap::new(),
+            standing: Standing::Active,
+        };
+        image.brokers.insert(broker, registered);
+    }
+    for event in events {
+        image.apply(MetadataIndex::new(2), event);
+    }
+    Arc::new(image)
+}
+
+fn batch(records: i64) -> CheckedBatch {
+    let mut batch = BatchBuilder::new(Compression::None);
+    for number in 0..records {
+        batch.push(NewRecord { timestamp_ms: number, value: Some(b"value"), ..NewRecord::default() });
+    }
+    batch.build()
+}
+
+/// One batch as a leader sends it.
+fn replicated(records: i64, base: i64, leader_epoch: i32) -> Bytes {
+    batch(records).place(at(base), epoch(leader_epoch), StampedTime::FromRecords).to_bytes()
+}
+
+impl Broker {
+    async fn tell(&self, shard: usize, message: ShardMessage) {
+        assert!(self.addresses.shards[shard].send(message).await.is_ok(), "the shard runs");
+    }
+
+    async fn image(&self, shards: &[usize], events: &[Event]) {
+        let image = image(events);
+        for shard in shards {
+            self.tell(*shard, ShardMessage::Image { index: MetadataIndex::new(2), image: image.clone() }).await;
+        }
+    }
+
+    async fn delta(&self, shard: usize, index: i64, events: Vec<Event>) {
+        self.tell(shard, ShardMessage::Delta { index: MetadataIndex::new(index), events: events.into() }).await;
+    }
+
+    /// Produces one batch, as soon as the partition is led.
+    async fn produce(&self, key: PartitionKey, records: i64, acks: Acks) -> Result<Produced, Refusal> {
+        let shard = Placement::new(2).owner(&key).index();
+        loop {
+            let (reply, answer) = oneshot();
+            let batches = vec![ProduceBatch { row: 0, key, batch: batch(records) }];
+            let order = ProduceOrder { batches, acks, timeout: Duration::from_millis(500), reply };
+            self.tell(shard, ShardMessage::Produce(order)).await;
+            let outcome = answer.await.expect("the shard runs").remove(0).outcome;
+            match outcome {
+                Err(refusal) if refusal.code == ErrorCode::NotLeaderOrFollower => {
+                    sleep(Duration::from_millis(5)).await;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn fetch(&self, key: PartitionKey, offset: i64, reader: Reader) -> ReadResult {
+        let shard = Placement::new(2).owner(&key).index();
+        let (reply, answer) = oneshot();
+        let read = PartitionRead {
+            row: 0,
+            key,
+            offset,
+            current_leader_epoch: match &reader {
+                Reader::Consumer(_) => None,
+                Reader::Replica(_) => Some(epoch(1)),
+            },
+            last_fetched_epoch: None,
+            log_start: Some(at(0)),
+            bytes_max: 1 << 20,
+            bytes_until: None,
+        };
+        let order =
+            FetchOrder { reads: vec![read], bytes_max: 1 << 20, first: AtLeastOne::Yes, reader, waiter: None, reply };
+        self.tell(shard, ShardMessage::Fetch(order)).await;
+        answer.await.expect("the shard runs").remove(0)
+    }
+
+    /// Hands on what the leader of a followed partition sent.
+    async fn replicate(&self, followed: &Followed, what: ReplicatedBytes) {
+        let Followed { key, generation, leader_epoch, .. } = *followed;
+        let rows = vec![Replicated { key, generation, leader_epoch, what }];
+        self.tell(followed.shard.index(), ShardMessage::Replicated(rows)).await;
+    }
+
+    /// Hands on records of a leader whose log starts at 0, and what it has committed.
+    async fn replicate_records(&self, followed: &Followed, records: Bytes, committed: i64) {
+        let news = ReplicatedBytes::News { high_watermark: at(committed), log_start: at(0) };
+        self.replicate(followed, news).await;
+        self.replicate(followed, ReplicatedBytes::Records(records)).await;
+    }
+}
+
+/// The next word to the fetcher of a partition that is followed.
+async fn follows(fetchers: &mut Receiver<ShardMessage>) -> Followed {
+    loop {
+        let message = fetchers.recv().await.expect("the shard runs");
+        if let ShardMessage::Fetcher { message: FetcherMessage::Follow(followed), .. } = message {
+            return followed;
+        }
+    }
+}
+
+/// The same once the log is stored up to there.
+async fn follows_to(fetchers: &mut Receiver<ShardMessage>, end: Offset) -> Followed {
+    loop {
+        let followed = follows(fetchers).await;
+        if followed.stored >= end {
+            return followed;
+        }
+    }
+}
+
+fn consumer() -> Reader {
+    Reader::Consumer(ConsumerReader { session: 1, rack: None, client_id: None, isolation: Isolation::default() })
+}
+
+fn replica(number: u64) -> Reader {
+    Reader::Replica(ReplicaReader {
+        broker: OTHER,
+        broker_epoch: Some(BrokerEpoch::new(1)),
+        place: FetchPlace { session: 1, number },
+        wants: Wants::Bytes,
+        through: Through::default(),
+    })
+}
+
+#[test]
+fn a_leadership_that_comes_in_the_middle_of_a_cut_begins_behind_it() {
+    let mut rig = Rig::new(1, FolderState::new("/data".into()));
+    let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
+    let disk = rig.machine.disk();
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[1], &[topic(key, record(OTHER, 0, 0, &[ME, OTHER]))]).await;
+        let followed = follows(&mut fetchers).await;
+        let records = [replicated(5, 0, 0), replicated(5, 5, 0)].concat();
+        // Everything was committed once; the next leader was elected uncleanly and has only half of it.
+        broker.replicate_records(&followed, records.into(), 10).await;
+        let followed = loop {
+            let followed = follows(&mut fetchers).await;
+            if followed.stored == at(10) {
+                break followed;
+            }
+        };
+        assert_eq!(broker.fetch(key, 0, consumer()).await.high_watermark, Some(at(10)));
+        disk.slow(Duration::from_millis(100));
+        broker.replicate(&followed, ReplicatedBytes::Diverging { epoch: epoch(0), end: at(5) }).await;
+        let leads = PartitionChanged { key, partition: record(ME, 1, 1, &[ME, OTHER]) };
+        broker.delta(1, 3, vec![Event::from(leads)]).await;
+        disk.slow(Duration::ZERO);
+        let produced = broker.produce(key, 3, Acks::Leader).await.expect("it is stored");
+        assert_eq!(produced.base, at(5));
+        let unanswered = broker.produce(key, 1, Acks::All).await.expect_err("the other replica has nothing of it");
+        assert_eq!(unanswered.code, ErrorCode::RequestTimedOut);
+        assert_eq!(broker.fetch(key, 5, consumer()).await.records.len(), 0, "nothing of it is committed");
+    });
+}
+
+#[test]
+fn the_checkpoint_of_a_cut_names_nothing_behind_it() {
+    let mut rig = Rig::new(1, FolderState::new("/data".into()));
+    let (broker, mut fetchers, saved) = (rig.broker.clone(), rig.played.remove(0), rig.saved.clone());
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[1], &[topic(key, record(OTHER, 0, 0, &[ME, OTHER]))]).await;
+        let mut followed = follows(&mut fetchers).await;
+        let records = [replicated(5, 0, 0), replicated(5, 5, 0)].concat();
+        broker.replicate_records(&followed, records.into(), 10).await;
+        followed = follows_to(&mut fetchers, at(10)).await;
+        assert_eq!(broker.fetch(key, 0, consumer()).await.high_watermark, Some(at(10)));
+        // The leader was elected uncleanly, and has only half of what was committed.
+        broker.replicate(&followed, ReplicatedBytes::Diverging { epoch: epoch(0), end: at(5) }).await;
+        while followed.stored > at(5) {
+            followed = follows(&mut fetchers).await;
+        }
+        let marks: Vec<Offset> = saved.borrow().rows.iter().map(|row| row.high_watermark).collect();
+        assert_eq!(marks, [at(5)], "a start after a kill would miss what lies between");
+    });
+}
+
+#[test]
+fn nothing_is_appended_behind_a_cut_whose_checkpoint_is_not_written_any_more() {
+    let mut rig = Rig::new(1, FolderState::new("/data".into()));
+    let (broker, mut fetchers, is_ending) = (rig.broker.clone(), rig.played.remove(0), rig.is_ending.clone());
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[1], &[topic(key, record(OTHER, 0, 0, &[ME, OTHER]))]).await;
+        let mut followed = follows(&mut fetchers).await;
+        let records = [replicated(5, 0, 0), replicated(5, 5, 0)].concat();
+        broker.replicate_records(&followed, records.into(), 5).await;
+        followed = follows_to(&mut fetchers, at(10)).await;
+        is_ending.set(true);
+        broker.replicate(&followed, ReplicatedBytes::Diverging { epoch: epoch(0), end: at(5) }).await;
+        let silence = timeout(Duration::from_secs(5), follows(&mut fetchers)).await;
+        assert!(silence.is_err(), "the files still say that it reaches further");
+    });
+}
+
+#[test]
+fn a_replica_whose_log_is_damaged_below_a_cut_begins_anew_once_it_may_not_be_elected() {
+    let mut rig = Rig::new(1, FolderState::new("/data".into()));
+    let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
+    let disk = rig.machine.disk();
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[1], &[topic(key, record(OTHER, 0, 0, &[ME, OTHER]))]).await;
+        let mut followed = follows(&mut fetchers).await;
+        for base in [0, 5] {
+            broker.replicate_records(&followed, replicated(5, base, 0), 5).await;
+            followed = follows_to(&mut fetchers, at(base + 5)).await;
+        }
+        // The length of the first batch.
+        disk.damage("/data/orders-0/00000000000000000000.log", 8, &[0xff; 4]).unwrap();
+        broker.replicate(&followed, ReplicatedBytes::Diverging { epoch: epoch(0), end: at(5) }).await;
+        let silence = timeout(Duration::from_secs(70), follows(&mut fetchers)).await;
+        assert!(silence.is_err(), "it is in sync and may be elected: an empty log must not lead");
+        let eligible = PartitionImage { elr: vec![ME], ..record(OTHER, 0, 1, &[OTHER]) };
+        broker.delta(1, 3, vec![Event::from(PartitionChanged { key, partition: eligible })]).await;
+        let silence = timeout(Duration::from_secs(5), follows(&mut fetchers)).await;
+        assert!(silence.is_err(), "nor while it is eligible although it is not in sync");
+        let left = PartitionChanged { key, partition: record(OTHER, 0, 2, &[OTHER]) };
+        broker.delta(1, 4, vec![Event::from(left)]).await;
+        let followed = follows(&mut fetchers).await;
+        assert_eq!((followed.stored, followed.last_epoch), (at(0), None));
+        broker.replicate_records(&followed, replicated(5, 0, 0), 5).await;
+        assert_eq!(follows(&mut fetchers).await.stored, at(5), "it is a replica again");
+    });
+    assert!(!rig.broker.failure.is_raised());
+}
+
+/// How long a shard needs to open so many logs of one topic on a slow disk.
+fn opening_takes(partitions: usize) -> Duration {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let (broker, applied) = (rig.broker.clone(), rig.applied[1].clone());
+    rig.machine.disk().slow(Duration::from_millis(20));
+    // All on one shard, by picking topics: each has one partition.
+    let keys = (1..=u8::try_from(partitions).unwrap()).map(|number| key_on(1, number));
+    let created = keys.map(|key| {
+        let name = format!("topic-{}", key.topic_id.as_bytes()[0]);
+        let partitions = vec![record(ME, 1, 0, &[ME])];
+        let topic = TopicImage { id: key.topic_id, name, configs: BTreeMap::default(), partitions };
+        Event::from(TopicCreated { topic: Arc::new(topic) })
+    });
+    let created: Vec<Event> = created.collect();
+    let began = rig.world.now();
+    rig.run(async move { broker.image(&[1], &created).await });
+    rig.world.run_until(LIMIT, |_| applied.load(Ordering::Acquire) >= 0).unwrap();
+    let took = rig.world.now() - began;
+    assert_eq!(rig.machine.disk().names("/data").unwrap().len(), partitions);
+    took
+}
+
+#[test]
+fn logs_are_opened_several_at_a_time() {
+    let (one, many) = (opening_takes(1), opening_takes(32));
+    assert!(one > Duration::from_millis(100), "the disk is slow: {one:?}");
+    assert!(many < one * 6, "32 logs, 8 at a time: {many:?}, one takes {one:?}");
+}
+
+#[test]
+fn a_log_that_could_not_be_opened_is_tried_again_and_others_are_served_meanwhile() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let (broker, applied) = (rig.broker.clone(), rig.applied[1].clone());
+    let disk = rig.machine.disk();
+    let (bad, good) = (key_on(1, 1), key_on(1, 2));
+    let named = |key: PartitionKey, name: &str| {
+        let partitions = vec![record(ME, 1, 0, &[ME])];
+        let topic = TopicImage { id: key.topic_id, name: name.to_owned(), configs: BTreeMap::default(), partitions };
+        Event::from(TopicCreated { topic: Arc::new(topic) })
+    };
+    // Too many open files.
+    disk.fail_writes(sakia_io::sim::Failing::all().on("/bad-0").with(24));
+    rig.run(async move {
+        broker.image(&[1], &[named(bad, "bad"), named(good, "good")]).await;
+        broker.produce(good, 2, Acks::All).await.expect("it is committed");
+        sleep(Duration::from_secs(3)).await;
+        assert!(applied.load(Ordering::Acquire) >= 0, "one bad log does not keep the broker out of service");
+        let (reply, state) = oneshot();
+        broker.tell(1, ShardMessage::Checkpoint { reply }).await;
+        assert!(!state.await.unwrap().is_complete, "what the files say of the bad one stays");
+        disk.heal();
+        broker.produce(bad, 2, Acks::All).await.expect("it is committed");
+        let (reply, state) = oneshot();
+        broker.tell(1, ShardMessage::Checkpoint { reply }).await;
+        assert!(state.await.unwrap().is_complete);
+    });
+    assert!(!rig.broker.failure.is_raised(), "the folder works");
+}
+
+#[test]
+fn a_folder_that_cannot_be_written_when_a_log_is_opened_ends_the_process() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let key = key_on(1, 1);
+    rig.machine.disk().fail_writes(sakia_io::sim::Failing::all());
+    rig.run(async move {
+        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+        broker.failure.wait().await;
+    });
+}
+
+/// The other broker takes connections, and serves each like this.
+fn play_other<F: Future<Output = ()> + 'static>(rig: &Rig, serve: impl Fn(Stream) -> F + 'static) {
+    rig.world.spawn_client(&rig.world.machine("other"), async move {
+        let listener = sakia_io::Listener::bind(SocketAddr::from(([0, 0, 0, 0], PORT))).unwrap();
+        loop {
+            let (stream, _) = listener.accept().await.unwrap();
+            spawn(Class::Foreground, serve(stream)).detach();
+        }
+    });
+}
+
+/// A request as the other broker gets it.
+struct Asked {
+    api_key: ApiKey,
+    api_version: i16,
+    correlation_id: i32,
+    body: Bytes,
+}
+
+impl Asked {
+    /// The next one of a connection; `None` at its end.
+    async fn next(stream: &Stream, buffer: &mut BytesMut) -> Option<Self> {
+        loop {
+            let len = buffer
+                .first_chunk::<4>()
+                .map(|head| LENGTH_BYTES + usize::try_from(i32::from_be_bytes(*head)).unwrap());
+            if let Some(len) = len.filter(|len| buffer.len() >= *len) {
+                let frame = buffer.split_to(len).freeze().slice(LENGTH_BYTES..);
+                let mut reader = WireReader::new(&frame);
+                let RequestHeader { api_key, api_version, correlation_id, .. } =
+                    RequestHeader::decode(&mut reader).unwrap();
+                return Some(Self { api_key, api_version, correlation_id, body: frame.slice(reader.position()..) });
+            }
+            buffer.reserve(1 << 16);
+            let (received, filled) = stream.recv(std::mem::take(buffer)).await;
+            *buffer = filled;
+            if matches!(received, Ok(0) | Err(_)) {
+                return None;
+            }
+        }
+    }
+
+    async fn answer(&self, stream: &Stream, answer: &impl Encode) {
+        let frame = encode_response(self.api_key, self.api_version, self.correlation_id, answer);
+        stream.send(frame.unwrap()).await.unwrap();
+    }
+}
+
+/// Serves one connection of a follower as a leader whose logs lie elsewhere, and is slow to say where: counts how often it is
+/// asked.
+async fn lead_elsewhere(stream: Stream, asked: Rc<Cell<usize>>) {
+    let mut buffer = BytesMut::new();
+    while let Some(request) = Asked::next(&stream, &mut buffer).await {
+        if request.api_key == ApiKey::Fetch {
+            let fetch: FetchRequest = decode_exact(&request.body, request.api_version).unwrap();
+            request.answer(&stream, &all_out_of_range(&fetch)).await;
+        } else {
+            let wanted: ListOffsetsRequest = decode_exact(&request.body, request.api_version).unwrap();
+            asked.set(asked.get() + 1);
+            sleep(Duration::from_millis(500)).await;
+            request.answer(&stream, &begin_and_end_at_7(&wanted)).await;
+        }
+    }
+}
+
+fn all_out_of_range(request: &FetchRequest) -> FetchResponse {
+    let row = |row: &FetchPartition| PartitionData {
+        partition_index: row.partition,
+        // Those that have begun where the leader does have nothing to wait for.
+        error_code: if row.fetch_offset == 7 { 0 } else { ErrorCode::OffsetOutOfRange.code() },
+        high_watermark: 7,
+        ..PartitionData::default()
+    };
+    let topic = |topic: &FetchTopic| FetchableTopicResponse {
+        topic_id: topic.topic_id,
+        partitions: topic.partitions.iter().map(row).collect(),
+        ..FetchableTopicResponse::default()
+    };
+    FetchResponse { responses: request.topics.iter().map(topic).collect(), ..FetchResponse::default() }
+}
+
+fn begin_and_end_at_7(request: &ListOffsetsRequest) -> ListOffsetsResponse {
+    let topics = request.topics.iter().map(|topic| ListOffsetsTopicResponse {
+        name: topic.name.clone(),
+        partitions: topic
+            .partitions
+            .iter()
+            .map(|row| ListOffsetsPartitionResponse {
+                partition_index: row.partition_index,
+                offset: 7,
+                ..ListOffsetsPartitionResponse::default()
+            })
+            .collect(),
+    });
+    ListOffsetsResponse { topics: topics.collect(), ..ListOffsetsResponse::default() }
+}
+
+#[test]
+fn followers_out_of_range_ask_together_where_the_leaders_logs_begin() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let (broker, asked) = (rig.broker.clone(), Rc::new(Cell::new(0)));
+    let serving = asked.clone();
+    play_other(&rig, move |stream| lead_elsewhere(stream, serving.clone()));
+    let id = Uuid::from_bytes([3; 16]);
+    let followed = (0..40).map(|_| record(OTHER, 1, 0, &[OTHER])).collect();
+    rig.run(async move { broker.image(&[0, 1], &[topic_of(id, followed)]).await });
+    rig.world.run_for(Duration::from_secs(5));
+    let disk = rig.machine.disk();
+    let began_anew = (0..40).filter(|number| {
+        let names = disk.names(format!("/data/orders-{number}")).unwrap();
+        names.iter().any(|name| name == "00000000000000000007.log")
+    });
+    assert_eq!(began_anew.count(), 40, "every log begins where the leader's does");
+    // Two for each partition would be eighty.
+    let asked = asked.get();
+    assert!(asked <= 20, "{asked} requests for 40 partitions");
+}
+
+/// Serves one connection of a follower as a leader that has one record more whenever the last one is stored there. Notes how long it took
+/// until that was told.
+async fn lead_step_by_step(stream: Stream, key: PartitionKey, took: Rc<RefCell<Vec<Duration>>>) {
+    let (mut buffer, mut waiting, mut end) = (BytesMut::new(), Vec::<Asked>::new(), 0);
+    let mut sent_at: Option<Moment> = None;
+    while let Some(request) = Asked::next(&stream, &mut buffer).await {
+        let fetch: FetchRequest = decode_exact(&request.body, request.api_version).unwrap();
+        let told = WalRequest::decode(&fetch.sakia_wal.unwrap()).unwrap();
+        if fetch.topics.is_empty() && told.changes.is_empty() {
+            waiting.push(request);
+            continue;
+        }
+        took.borrow_mut().extend(sent_at.map(|sent_at| now() - sent_at));
+        for earlier in waiting.drain(..) {
+            earlier.answer(&stream, &FetchResponse::default()).await;
+        }
+        let partition = PartitionData {
+            partition_index: key.partition.get(),
+            records: Some(replicated(1, end, 1)),
+            ..PartitionData::default()
+        };
+        let topic = FetchableTopicResponse {
+            topic_id: key.topic_id,
+            partitions: vec![partition],
+            ..FetchableTopicResponse::default()
+        };
+        end += 1;
+        sent_at = Some(now());
+        request.answer(&stream, &FetchResponse { responses: vec![topic], ..FetchResponse::default() }).await;
+    }
+}
+
+#[test]
+fn a_follower_tells_its_end_as_soon_as_nothing_that_came_is_left_to_be_stored() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let (broker, key, took) = (rig.broker.clone(), key_on(0, 1), Rc::new(RefCell::new(Vec::new())));
+    let micros = Duration::from_micros;
+    rig.world.network().delay(&rig.machine, &rig.world.machine("other"), micros(10)..micros(11));
+    let noted = took.clone();
+    play_other(&rig, move |stream| lead_step_by_step(stream, key, noted.clone()));
+    rig.run(async move { broker.image(&[0, 1], &[topic(key, record(OTHER, 1, 0, &[OTHER]))]).await });
+    rig.world.run_for(Duration::from_millis(300));
+    let took = took.borrow();
+    assert!(took.len() > 100, "{} records were stored", took.len());
+    // Both ways take 20 µs, and the quickest writes as much.
+    let least = took.iter().min().expect("there are some");
+    assert!(*least < micros(90), "{least:?}");
+}
+
+#[test]
+fn a_leader_is_asked_only_from_the_end_of_what_was_appended_before_it_led() {
+    let mut rig = Rig::new(1, FolderState::new("/data".into()));
+    let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
+    let disk = rig.machine.disk();
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+        broker.produce(key, 4, Acks::Leader).await.expect("it is stored");
+        disk.slow(Duration::from_millis(100));
+        broker.produce(key, 3, Acks::None).await.expect("it is appended");
+        let follows_now = PartitionChanged { key, partition: record(OTHER, 2, 1, &[ME, OTHER]) };
+        broker.delta(1, 3, vec![Event::from(follows_now)]).await;
+        let followed = follows(&mut fetchers).await;
+        assert_eq!((followed.stored, followed.last_epoch), (at(7), Some(epoch(1))));
+    });
+}
+
+/// A topic is deleted and created again in one step; its new partition lies on `next` shard.
+fn recreate(next: usize, number: u8) {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let (old, new) = (key_on(0, 5), key_on(next, number));
+    rig.run(async move {
+        broker.image(&[0, 1], &[topic(old, record(ME, 1, 0, &[ME]))]).await;
+        broker.produce(old, 4, Acks::All).await.expect("it is committed");
+        let deleted = Event::from(TopicDeleted { topic_id: old.topic_id, name: TOPIC.to_owned() });
+        let events = [deleted, topic(new, record(ME, 1, 0, &[ME]))];
+        // The new owner hears of it first.
+        for shard in [1, 0] {
+            broker.delta(shard, 3, events.to_vec()).await;
+            sleep(Duration::from_millis(30)).await;
+        }
+        for base in [0, 2] {
+            let produced = broker.produce(new, 2, Acks::All).await.expect("it is committed");
+            assert_eq!(produced.base, at(base));
+        }
+        let read = broker.fetch(new, 0, consumer()).await;
+        assert_eq!((read.error, read.high_watermark), (ErrorCode::None, Some(at(4))));
+    });
+    rig.world.run_for(Duration::from_secs(3));
+    let disk = rig.machine.disk();
+    assert_eq!(disk.names("/data").unwrap(), ["orders-0"]);
+    let whose = decode_topic_id(&disk.content("/data/orders-0/partition.metadata").unwrap()).unwrap();
+    assert_eq!(whose, new.topic_id);
+    assert!(!rig.broker.failure.is_raised());
+}
+
+#[test]
+fn a_topic_created_again_at_once_begins_empty_whichever_shard_owns_it() {
+    // On the same shard before and behind the old one in the order of keys, and on another shard.
+    for (next, number) in [(0, 1), (0, 9), (1, 1), (1, 9)] {
+        recreate(next, number);
+    }
+}
+
+#[test]
+fn what_the_folder_said_of_an_earlier_topic_is_not_believed_of_a_new_one() {
+    let opening = Opening {
+        log_start: Some(at(500)),
+        recovery_point: Some(at(600)),
+        high_watermark: Some(at(600)),
+        ..Opening::default()
+    };
+    let folder = PartitionFolder { topic: TOPIC.to_owned(), partition: PartitionIndex::new(0) };
+    let partitions = Arc::new([(folder, opening)].into());
+    let rig = Rig::new(2, FolderState { partitions, ..FolderState::new("/data".into()) });
+    let broker = rig.broker.clone();
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+        assert_eq!(broker.produce(key, 2, Acks::All).await.expect("it is committed").base, at(0));
+    });
+}
+
+#[test]
+fn a_broker_about_to_stop_appends_nothing_more_and_says_so_when_its_followers_have_everything() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME, OTHER]))]).await;
+        broker.produce(key, 3, Acks::Leader).await.expect("it is stored");
+        let (reply, mut handed_over) = oneshot();
+        broker.tell(1, ShardMessage::HandOver { reply }).await;
+        let (reply, answer) = oneshot();
+        let batches = vec![ProduceBatch { row: 0, key, batch: batch(1) }];
+        let order = ProduceOrder { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
+        broker.tell(1, ShardMessage::Produce(order)).await;
+        let refused = answer.await.expect("the shard runs").remove(0).outcome.expect_err("nothing more is appended");
+        assert_eq!((refused.code, refused.leader), (ErrorCode::NotLeaderOrFollower, None));
+        broker.fetch(key, 0, replica(1)).await;
+        assert!(timeout(Duration::from_secs(1), &mut handed_over).await.is_err(), "the follower has nothing yet");
+        broker.fetch(key, 3, replica(2)).await;
+        handed_over.await.expect("the follower has it all");
+        let (reply, nothing_led) = oneshot();
+        broker.tell(0, ShardMessage::HandOver { reply }).await;
+        nothing_led.await.expect("at once");
+    });
+}
+
+/// Waits for a proposal of the ISR.
+async fn proposal(control: &mut Receiver<ControlMessage>) -> (IsrProposal, Reply<Vec<(PartitionKey, ErrorCode)>>) {
+    loop {
+        let message = control.recv().await.expect("the shard runs");
+        if let ControlMessage::AlterPartition { mut proposals, reply } = message {
+            return (proposals.remove(0).1, reply);
+        }
+    }
+}
+
+#[test]
+fn a_refused_isr_is_given_up_and_a_lost_one_is_sent_again() {
+    let mut rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let mut control = rig.control.take().unwrap();
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[0, 1], &[topic(key, record(ME, 1, 4, &[ME]))]).await;
+        broker.produce(key, 2, Acks::Leader).await.expect("it is stored");
+        // Caught up, so it is to join.
+        for number in 1..=2 {
+            broker.fetch(key, 0, replica(number)).await;
+        }
+        broker.fetch(key, 2, replica(3)).await;
+        let (refused, reply) = proposal(&mut control).await;
+        assert_eq!(refused.partition_epoch, PartitionEpoch::new(4));
+        assert_eq!(refused.isr.len(), 2);
+        reply.send(vec![(key, ErrorCode::IneligibleReplica)]).unwrap();
+        sleep(Duration::from_millis(10)).await;
+        broker.fetch(key, 2, replica(4)).await;
+        let (again, reply) = proposal(&mut control).await;
+        assert_eq!(again.isr, refused.isr, "nothing was pending, so the follower is proposed anew");
+        reply.send(vec![(key, ErrorCode::NetworkException)]).unwrap();
+        let (lost, reply) = proposal(&mut control).await;
+        assert_eq!(lost.isr, again.isr, "by itself, since nobody knows what became of it");
+        reply.send(vec![(key, ErrorCode::None)]).unwrap();
+        let silence = timeout(Duration::from_secs(1), proposal(&mut control)).await;
+        assert!(silence.is_err(), "what was taken waits for its event");
+    });
+}
+
+/// A topic with `min.insync.replicas=2`.
+fn two_in_sync(key: PartitionKey, partitions: Vec<PartitionImage>) -> Event {
+    let configs = [("min.insync.replicas".to_owned(), "2".to_owned())].into();
+    let topic = TopicImage { id: key.topic_id, name: TOPIC.to_owned(), configs, partitions };
+    Event::from(TopicCreated { topic: Arc::new(topic) })
+}
+
+/// Codes of a Produce request with this field of records for the first partition of the topic.
+async fn code_of(peer: &Peer, key: PartitionKey, acks: i16, records: Bytes) -> ErrorCode {
+    let data = PartitionProduceData { index: 0, records: Some(records) };
+    let topic = TopicProduceData { topic_id: key.topic_id, partition_data: vec![data], ..TopicProduceData::default() };
+    let request = ProduceRequest { transactional_id: None, acks, timeout_ms: 1000, topic_data: vec![topic] };
+    let answer = peer.call(&request, 13, Duration::from_secs(5)).await.unwrap();
+    ErrorCode::from_wire(answer.responses[0].partition_responses[0].error_code)
+}
+
+#[test]
+fn which_fault_of_several_is_told_goes_by_kafkas_order() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let key = key_on(1, 1);
+    let elsewhere = PartitionKey { topic_id: Uuid::from_bytes([9; 16]), ..key };
+    rig.run(async move {
+        broker.image(&[0, 1], &[two_in_sync(key, vec![record(ME, 1, 0, &[ME])])]).await;
+        broker.produce(key, 1, Acks::Leader).await.expect("it leads");
+        let peer = client();
+        let good = batch(2).bytes().clone();
+        let mut torn = good.to_vec();
+        *torn.last_mut().unwrap() ^= 1;
+        let torn = Bytes::from(torn);
+        // The topic, one batch and no more, acks, who is in sync, the batch.
+        assert_eq!(code_of(&peer, elsewhere, 5, Bytes::new()).await, ErrorCode::UnknownTopicId);
+        assert_eq!(code_of(&peer, key, 5, Bytes::new()).await, ErrorCode::InvalidRecord);
+        assert_eq!(code_of(&peer, key, -1, Bytes::new()).await, ErrorCode::InvalidRecord);
+        assert_eq!(code_of(&peer, key, 5, torn.clone()).await, ErrorCode::InvalidRequiredAcks);
+        assert_eq!(code_of(&peer, key, -1, torn.clone()).await, ErrorCode::NotEnoughReplicas);
+        assert_eq!(code_of(&peer, key, 1, torn).await, ErrorCode::CorruptMessage);
+        assert_eq!(broker.produce(key, 1, Acks::Leader).await.expect("nothing was written").base, at(1));
+    });
+}
+
+#[test]
+fn acks_all_below_min_insync_is_refused_and_nothing_is_written() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[0, 1], &[two_in_sync(key, vec![record(ME, 1, 0, &[ME])])]).await;
+        let refused = broker.produce(key, 2, Acks::All).await.expect_err("one of two is in sync");
+        assert_eq!(refused.code, ErrorCode::NotEnoughReplicas);
+        assert_eq!(broker.produce(key, 1, Acks::Leader).await.expect("acks=1 asks for no other").base, at(0));
+    });
+}
+
+#[test]
+fn acks_all_whose_isr_shrank_below_the_minimum_after_the_append_is_not_acknowledged() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let late = key_on(1, 1);
+    let others = (1..8).map(|index| PartitionKey { partition: PartitionIndex::new(index), ..late });
+    let key = others.into_iter().find(|key| Placement::new(2).owner(key) == ShardId::new(1)).unwrap();
+    rig.run(async move {
+        broker.image(&[0, 1], &[two_in_sync(key, vec![record(ME, 1, 0, &[ME, OTHER]); 8])]).await;
+        broker.produce(key, 1, Acks::Leader).await.expect("it leads");
+        broker.produce(late, 1, Acks::Leader).await.expect("it leads");
+        // The answer of the one waits for the other in the same request.
+        let (reply, answer) = oneshot();
+        let batches = [late, key].map(|key| ProduceBatch { row: 0, key, batch: batch(2) }).into();
+        let order = ProduceOrder { batches, acks: Acks::All, timeout: Duration::from_secs(10), reply };
+        broker.tell(1, ShardMessage::Produce(order)).await;
+        let mut number = 1;
+        broker.fetch(key, 0, replica(number)).await;
+        while broker.fetch(key, 2, consumer()).await.records.is_empty() {
+            sleep(Duration::from_millis(5)).await;
+            number += 1;
+            broker.fetch(key, 3, replica(number)).await;
+        }
+        let shrunk = PartitionChanged { key, partition: record(ME, 1, 1, &[ME]) };
+        broker.delta(1, 3, vec![Event::from(shrunk)]).await;
+        broker.fetch(late, 0, replica(number + 1)).await;
+        broker.fetch(late, 3, replica(number + 2)).await;
+        let outcomes: Vec<_> = answer.await.expect("the shard runs").into_iter().map(|row| row.outcome).collect();
+        assert_eq!(outcomes[0].as_ref().expect("two are in sync").base, at(1));
+        let refused = outcomes[1].as_ref().expect_err("one is not enough any more");
+        assert_eq!(refused.code, ErrorCode::NotEnoughReplicasAfterAppend);
+    });
+}
+
+#[test]
+fn a_failed_disk_raises_the_failure_and_halt_ends_the_shards_at_once() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let key = key_on(1, 1);
+    let disk = rig.machine.disk();
+    rig.run(async move {
+        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+        broker.produce(key, 2, Acks::All).await.expect("it is committed");
+        disk.fail_writes(sakia_io::sim::Failing::all());
+        let (reply, answer) = oneshot();
+        let batches = vec![ProduceBatch { row: 0, key, batch: batch(1) }];
+        let order = ProduceOrder { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
+        broker.tell(1, ShardMessage::Produce(order)).await;
+        broker.failure.wait().await;
+        let refused = answer.await.expect("the shard runs").remove(0).outcome.expect_err("it was not stored");
+        assert_eq!(refused.code, ErrorCode::KafkaStorageError);
+        let refused = broker.produce(key, 1, Acks::All).await.expect_err("nothing is appended any more");
+        assert_eq!(refused.code, ErrorCode::KafkaStorageError);
+        for shard in [0, 1] {
+            broker.tell(shard, ShardMessage::Halt).await;
+        }
+    });
+    rig.world.run_for(Duration::from_millis(100));
+    assert_eq!(rig.machine.running_shards(), 0);
+}
+
+fn client() -> Peer {
+    let (host, client_id) = ("broker".to_owned(), "client".to_owned());
+    Peer::new(PeerAddress { host, port: PORT, client_id, answer_bytes_max: 1 << 20 }, Class::Foreground)
+}
+
+/// What a client gets of these partitions, each from the offset, when it takes one byte: bytes of records by row.
+async fn one_byte_of(peer: &Peer, topic_id: Uuid, wanted: &[(i32, i64)]) -> Vec<usize> {
+    let partitions = wanted.iter().map(|(partition, fetch_offset)| FetchPartition {
+        partition: *partition,
+        fetch_offset: *fetch_offset,
+        partition_max_bytes: 1,
+        ..FetchPartition::default()
+    });
+    let topics = vec![FetchTopic { topic_id, partitions: partitions.collect(), ..FetchTopic::default() }];
+    let request = FetchRequest { max_wait_ms: 20, min_bytes: 1, max_bytes: 1, topics, ..FetchRequest::default() };
+    let answer = peer.call(&request, 13, Duration::from_secs(5)).await.unwrap();
+    let rows = answer.responses.into_iter().flat_map(|topic| topic.partitions);
+    rows.map(|row| row.records.map_or(0, |records| records.len())).collect()
+}
+
+#[test]
+fn of_all_shards_only_the_first_partition_with_records_exceeds_the_bounds_of_a_fetch() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    // Two partitions of one topic, one on each shard.
+    let places = |id: Uuid| {
+        [0, 1].map(|number| {
+            Placement::new(2).owner(&PartitionKey { topic_id: id, partition: PartitionIndex::new(number) })
+        })
+    };
+    let ids = (0..=u8::MAX).map(|filler| Uuid::from_bytes([filler; 16]));
+    let id = ids.into_iter().find(|id| places(*id)[0] != places(*id)[1]).unwrap();
+    rig.run(async move {
+        let led = || record(ME, 1, 0, &[ME]);
+        broker.image(&[0, 1], &[topic_of(id, vec![led(), led()])]).await;
+        for number in [0, 1] {
+            let key = PartitionKey { topic_id: id, partition: PartitionIndex::new(number) };
+            broker.produce(key, 4, Acks::All).await.expect("it is committed");
+        }
+        let peer = client();
+        for (first, second) in [(0, 1), (1, 0)] {
+            let rows = one_byte_of(&peer, id, &[(first, 0), (second, 0)]).await;
+            assert!(rows[0] > 0 && rows[1] == 0, "the first gives its batch whole, the other nothing: {rows:?}");
+            let rows = one_byte_of(&peer, id, &[(first, 4), (second, 0)]).await;
+            assert!(rows[0] == 0 && rows[1] > 0, "the first has nothing, so the other is the first: {rows:?}");
+        }
+    });
+}
+
+#[test]
+fn a_partition_is_read_searched_and_shortened_once_however_often_a_request_names_it() {
+    let rig = Rig::new(1, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    rig.run(async move {
+        let key = key_on(1, 1);
+        broker.image(&[1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+        broker.produce(key, 4, Acks::All).await.expect("it is committed");
+        let (peer, limit) = (client(), Duration::from_secs(5));
+        assert_eq!(one_byte_of(&peer, key.topic_id, &[(0, 0), (0, 0)]).await.len(), 1);
+        let partitions = vec![ListOffsetsPartition { timestamp: -1, ..ListOffsetsPartition::default() }; 2];
+        let topics = vec![ListOffsetsTopic { name: TOPIC.to_owned(), partitions }];
+        let request = ListOffsetsRequest { replica_id: -1, topics, ..ListOffsetsRequest::default() };
+        let rows = peer.call(&request, 7, limit).await.unwrap().topics.remove(0).partitions;
+        assert_eq!([rows[0].error_code, rows[1].error_code], [0, ErrorCode::InvalidRequest.code()]);
+
+        let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 0 }; 2];
+        let topics = vec![DeleteRecordsTopic { name: TOPIC.to_owned(), partitions }];
+        let request = DeleteRecordsRequest { topics, timeout_ms: 1000 };
+        let rows = peer.call(&request, 2, limit).await.unwrap().topics.remove(0).partitions;
+        // The first waits for the other replica, which is silent.
+        assert_ne!(rows[0].error_code, ErrorCode::InvalidRequest.code());
+        assert_eq!(rows[1].error_code, ErrorCode::InvalidRequest.code());
+    });
+}
+
+#[test]
+fn a_topic_is_described_once_however_often_a_request_names_it() {
+    let rig = Rig::new(1, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    rig.run(async move {
+        let key = key_on(1, 1);
+        broker.image(&[1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+        let (peer, limit) = (client(), Duration::from_secs(5));
+        let topic = MetadataRequestTopic { name: Some(TOPIC.to_owned()), ..MetadataRequestTopic::default() };
+        let request = MetadataRequest { topics: Some(vec![topic; 3]), ..MetadataRequest::default() };
+        assert_eq!(peer.call(&request, 12, limit).await.unwrap().topics.len(), 1);
+        let resource_name = TOPIC.to_owned();
+        let resource = DescribeConfigsResource { resource_type: 2, resource_name, configuration_keys: None };
+        let request = DescribeConfigsRequest { resources: vec![resource; 3], ..DescribeConfigsRequest::default() };
+        assert_eq!(peer.call(&request, 4, limit).await.unwrap().results.len(), 1);
+    });
+}
+
+#[test]
+fn a_request_for_the_controller_is_answered_in_the_clients_time_though_no_controller_is() {
+    let mut rig = Rig::new(2, FolderState::new("/data".into()));
+    let mut control = rig.control.take().unwrap();
+    let broker = rig.broker.clone();
+    rig.run(async move {
+        broker.image(&[0, 1], &[]).await;
+        let silent = async move {
+            let mut held = Vec::new();
+            while let Some(message) = control.recv().await {
+                held.push(message);
+            }
+        };
+        spawn(Class::Foreground, silent).detach();
+        let peer = client();
+        let topics = vec![CreatableTopic { name: TOPIC.to_owned(), ..CreatableTopic::default() }];
+        let request = CreateTopicsRequest { topics, timeout_ms: 5_000, ..CreateTopicsRequest::default() };
+        let started = now();
+        let answer = peer.call(&request, 7, Duration::from_secs(60)).await.unwrap();
+        let took = (now() - started).as_millis();
+        let row = &answer.topics[0];
+        assert_eq!((row.name.as_str(), row.error_code), (TOPIC, ErrorCode::RequestTimedOut.code()));
+        assert!(row.error_message.is_some());
+        assert!((4_000..5_000).contains(&took), "{took} ms");
+        let topics = vec![DeleteTopicState { name: Some(TOPIC.to_owned()), ..DeleteTopicState::default() }];
+        let request = DeleteTopicsRequest { topics, timeout_ms: 0, ..DeleteTopicsRequest::default() };
+        let answer = peer.call(&request, 6, Duration::from_secs(60)).await.unwrap();
+        let row = &answer.responses[0];
+        assert_eq!((row.name.as_deref(), row.error_code), (Some(TOPIC), ErrorCode::RequestTimedOut.code()));
+        let request = DeleteTopicsRequest { topic_names: vec![TOPIC.to_owned()], ..DeleteTopicsRequest::default() };
+        let answer = peer.call(&request, 5, Duration::from_secs(60)).await.unwrap();
+        assert_eq!(answer.responses[0].error_code, ErrorCode::RequestTimedOut.code());
+        let topics = vec![CreatePartitionsTopic { name: TOPIC.to_owned(), count: 3, assignments: None }];
+        let request = CreatePartitionsRequest { topics, timeout_ms: -1, ..CreatePartitionsRequest::default() };
+        let answer = peer.call(&request, 3, Duration::from_secs(60)).await.unwrap();
+        assert_eq!(answer.results[0].error_code, ErrorCode::RequestTimedOut.code());
+        let resource_name = TOPIC.to_owned();
+        let resources =
+            vec![AlterConfigsResource { resource_type: 2, resource_name, ..AlterConfigsResource::default() }];
+        let request = IncrementalAlterConfigsRequest { resources, ..IncrementalAlterConfigsRequest::default() };
+        let started = now();
+        let answer = peer.call(&request, 1, Duration::from_secs(60)).await.unwrap();
+        let row = &answer.responses[0];
+        assert_eq!((row.resource_type, row.resource_name.as_str()), (2, TOPIC));
+        assert_eq!(row.error_code, ErrorCode::RequestTimedOut.code());
+        assert!(now() - started < Duration::from_secs(30));
+    });
+}
+
+#[test]
+fn a_request_that_is_too_large_for_the_controller_does_not_get_there() {
+    let rig = Rig::new(1, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    rig.run(async move {
+        broker.image(&[1], &[]).await;
+        let alter = async |settings| {
+            let value = Some("x".repeat(30_000));
+            let configs =
+                vec![AlterableConfig { name: "retention.ms".to_owned(), config_operation: 0, value }; settings];
+            let resources = vec![AlterConfigsResource { resource_type: 2, resource_name: TOPIC.to_owned(), configs }];
+            let request = IncrementalAlterConfigsRequest { resources, ..IncrementalAlterConfigsRequest::default() };
+            client().call(&request, 1, Duration::from_secs(60)).await
+        };
+        let answer = alter(400).await.expect("there is no controller, and that is said");
+        assert_eq!(answer.responses[0].error_code, ErrorCode::RequestTimedOut.code());
+        let answer = alter(600).await;
+        assert!(matches!(answer, Err(RpcError::Disconnected { .. })));
+    });
+}
+
+/// Of names of no length, each a byte, 16 MiB would be answered with 600 MB.
+#[test]
+fn a_request_for_more_topics_than_a_cluster_can_have_does_not_get_to_the_controller() {
+    let rig = Rig::new(1, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    rig.run(async move {
+        broker.image(&[1], &[]).await;
+        let delete = async |topics| {
+            let request = DeleteTopicsRequest { topic_names: vec![String::new(); topics], ..Default::default() };
+            // Version 4 has no sentences: this client would take the answer to either.
+            client().call(&request, 4, Duration::from_secs(60)).await
+        };
+        let answer = delete(CLUSTER_PARTITIONS_MAX).await.expect("there is no controller, and that is said");
+        assert_eq!(answer.responses.len(), CLUSTER_PARTITIONS_MAX);
+        let answer = delete(CLUSTER_PARTITIONS_MAX + 1).await;
+        assert!(matches!(answer, Err(RpcError::Disconnected { .. })));
+    });
+}
+
+#[test]
+fn consumers_of_a_replica_whose_copy_rotted_go_back_to_the_leader_and_a_leader_tells_them() {
+    let mut rig = Rig::new(1, FolderState::new("/data".into()));
+    let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
+    let disk = rig.machine.disk();
+    let key = key_on(1, 1);
+    rig.run(async move {
+        let file = "/data/orders-0/00000000000000000000.log";
+        sakia_io::fs::create_dir_all("/data/orders-0".as_ref()).await.unwrap();
+        let content = (0..400).flat_map(|number| replicated(5, number * 5, 0)).collect();
+        sakia_io::fs::replace_file(file.as_ref(), content).await.unwrap();
+        broker.image(&[1], &[topic(key, record(OTHER, 0, 0, &[ME, OTHER]))]).await;
+        let followed = follows(&mut fetchers).await;
+        assert_eq!(followed.stored, at(2000));
+        broker.replicate(&followed, ReplicatedBytes::News { high_watermark: at(2000), log_start: at(0) }).await;
+        let consumer = |rack: Option<&str>| {
+            Reader::Consumer(ConsumerReader {
+                session: 1,
+                rack: rack.map(Arc::from),
+                client_id: None,
+                isolation: Isolation::default(),
+            })
+        };
+        while broker.fetch(key, 1990, consumer(None)).await.records.is_empty() {
+            sleep(Duration::from_millis(5)).await;
+        }
+        // The length of the first batch.
+        disk.damage(file, 8, &[0xff; 4]).unwrap();
+        let row = broker.fetch(key, 0, consumer(Some("zone"))).await;
+        assert_eq!((row.error, row.preferred_replica), (ErrorCode::None, Some(OTHER)));
+        let row = broker.fetch(key, 0, consumer(None)).await;
+        assert_eq!((row.error, row.preferred_replica), (ErrorCode::KafkaStorageError, None));
+        let row = broker.fetch(key, 1000, consumer(Some("zone"))).await;
+        assert!(!row.records.is_empty() && row.preferred_replica.is_none(), "other offsets are served");
+
+        let leads = PartitionChanged { key, partition: record(ME, 1, 1, &[ME]) };
+        broker.delta(1, 3, vec![Event::from(leads)]).await;
+        broker.produce(key, 1, Acks::All).await.expect("it leads");
+        let row = broker.fetch(key, 0, consumer(Some("zone"))).await;
+        assert_eq!((row.error, row.preferred_replica), (ErrorCode::CorruptMessage, None));
+        assert!(!broker.fetch(key, 1000, consumer(None)).await.records.is_empty());
+    });
+    assert!(!rig.broker.failure.is_raised());
+}
+
+/// Epoch and offset at which the log parts from what a consumer has read, who stands at this offset and names the epoch of the record before it.
+async fn parting_of(peer: &Peer, topic_id: Uuid, fetch_offset: i64, last_fetched_epoch: i32) -> (i32, i64) {
+    let partition =
+        FetchPartition { fetch_offset, last_fetched_epoch, partition_max_bytes: 1 << 20, ..FetchPartition::default() };
+    let topics = vec![FetchTopic { topic_id, partitions: vec![partition], ..FetchTopic::default() }];
+    let request = FetchRequest { max_wait_ms: 60_000, min_bytes: 1, topics, ..FetchRequest::default() };
+    let answer = peer.call(&request, 13, Duration::from_secs(5)).await.expect("there is something to say at once");
+    let parting = &answer.responses[0].partitions[0].diverging_epoch;
+    (parting.epoch, parting.end_offset)
+}
+
+#[test]
+fn a_consumer_is_told_at_once_where_the_log_parts_from_what_he_has_read() {
+    let mut rig = Rig::new(1, FolderState::new("/data".into()));
+    let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[1], &[topic(key, record(OTHER, 1, 0, &[ME, OTHER]))]).await;
+        let followed = follows(&mut fetchers).await;
+        broker.replicate_records(&followed, replicated(4, 0, 1), 4).await;
+        follows_to(&mut fetchers, at(4)).await;
+        let leads = PartitionChanged { key, partition: record(ME, 3, 1, &[ME]) };
+        broker.delta(1, 3, vec![Event::from(leads)]).await;
+        broker.produce(key, 3, Acks::All).await.expect("it is committed");
+        let (peer, mut told) = (client(), Vec::new());
+        for (offset, last_epoch) in [(6, 1), (6, 2), (9, 3), (4, 1), (5, 3)] {
+            told.push(parting_of(&peer, key.topic_id, offset, last_epoch).await);
+        }
+        assert_eq!(told, [(1, 4), (1, 4), (3, 7), (-1, -1), (-1, -1)], "the last two go on as the log does");
+    });
+}
+
+/// A fetch of the other broker, which follows one partition: the first one names it, later ones say how far its end has grown.
+fn follower_fetch(key: PartitionKey, number: u64, growth: i64) -> FetchRequest {
+    let partition = FetchPartition {
+        partition: key.partition.get(),
+        current_leader_epoch: 1,
+        partition_max_bytes: 1 << 20,
+        ..FetchPartition::default()
+    };
+    let topic = FetchTopic { topic_id: key.topic_id, partitions: vec![partition], ..FetchTopic::default() };
+    let change = Change { row: 0, growth: OffsetDelta::new(growth), state: None };
+    let wal = WalRequest {
+        place: FetchPlace { session: 1, number },
+        wants: Wants::Bytes,
+        changes: (growth > 0).then_some(change).into_iter().collect(),
+    };
+    FetchRequest {
+        max_wait_ms: 500,
+        replica_state: ReplicaState { replica_id: OTHER.get(), replica_epoch: 1 },
+        topics: (number == 1).then_some(topic).into_iter().collect(),
+        sakia_wal: Some(wal.encode()),
+        ..FetchRequest::default()
+    }
+}
+
+#[test]
+fn a_followers_fetch_looks_again_only_when_something_has_changed_or_its_time_is_up() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let (broker, registry, key) = (rig.broker.clone(), rig.registry.clone(), key_on(1, 1));
+    rig.run(async move {
+        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME, OTHER]))]).await;
+        broker.produce(key, 1, Acks::Leader).await.expect("it leads");
+        let peer = Rc::new(client());
+        let fetch = |number, growth| {
+            let peer = peer.clone();
+            spawn(Class::Foreground, async move {
+                peer.call(&follower_fetch(key, number, growth), 17, Duration::from_secs(5)).await.unwrap()
+            })
+        };
+        let looks = || -> u64 {
+            let mut page = String::new();
+            registry.render(&mut page);
+            let series = "kafka_server_brokertopicmetrics_totalfetchrequests_total{topic=\"orders\"} ";
+            page.lines().find_map(|line| line.strip_prefix(series)).expect("it is shown").parse().unwrap()
+        };
+        // It gets the record, says that it has it, and is told a little later that it is committed: nothing else will come.
+        fetch(1, 0).await;
+        let before = looks();
+        fetch(2, 1).await;
+        assert_eq!(looks() - before, 2, "one when it came, one when its time was up");
+        let before = looks();
+        let waiting = fetch(3, 0);
+        sleep(Duration::from_millis(20)).await;
+        let _next = fetch(4, 0);
+        waiting.await;
+        sleep(Duration::from_millis(20)).await;
+        assert_eq!(looks() - before, 2, "one for each of them");
+    });
+}
+
+#[test]
+fn bytes_behind_the_last_field_of_a_clients_request_are_ignored_and_of_a_replicas_refused() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let key = key_on(0, 1);
+    let broker = rig.broker.clone();
+    rig.run(async move {
+        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+        let stream = sakia_io::Stream::connect("broker", PORT).await.unwrap();
+        // What librdkafka sends for all topics: one empty list of topics and three bytes too many.
+        let body = MetadataRequest { topics: None, ..MetadataRequest::default() };
+        assert!(answers(&stream, &body, 13, &[1, 0, 0]).await, "Metadata");
+        let fetch = FetchRequest::default();
+        assert!(answers(&stream, &fetch, 13, &[7; 9]).await, "a consumer's Fetch");
+        assert!(answers(&stream, &follower_fetch(key, 1, 0), 17, &[]).await, "a replica's Fetch as it should be");
+        assert!(!answers(&stream, &follower_fetch(key, 2, 0), 17, &[0]).await, "a replica's Fetch");
+    });
+}
+
+/// Sends a request with bytes behind it; whether an answer came and not the end of the connection.
+async fn answers<R: WireRequest>(stream: &Stream, body: &R, api_version: i16, behind: &[u8]) -> bool {
+    let header = RequestHeader { api_key: R::KEY, api_version, correlation_id: 5, client_id: None };
+    let frame = encode_request(&header, body).unwrap();
+    let len = i32::try_from(frame.len() - LENGTH_BYTES + behind.len()).unwrap();
+    let frame = [&len.to_be_bytes(), &frame[LENGTH_BYTES..], behind].concat();
+    stream.send(frame.into()).await.unwrap();
+    let (received, _) = stream.recv(bytes::BytesMut::with_capacity(64 << 10)).await;
+    received.unwrap() > 0
+}
+
+#[test]
+fn the_size_of_a_topics_logs_is_shown_until_the_last_of_them_is_gone() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let key = key_on(1, 1);
+    let page = || {
+        rig.world.run_for(Duration::from_millis(1_100));
+        let mut page = String::new();
+        rig.registry.render(&mut page);
+        page
+    };
+    let series = "kafka_log_log_size{topic=\"orders\",partition=\"shard-1\"} ";
+    let leading = broker.clone();
+    rig.run(async move {
+        leading.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+        leading.produce(key, 3, Acks::All).await.expect("it leads");
+    });
+    let shown = page();
+    let size = shown.lines().find_map(|line| line.strip_prefix(series)).unwrap_or("none");
+    assert!(size.parse::<u64>().is_ok_and(|bytes| bytes > 60), "{size}");
+    let deleted = Event::from(TopicDeleted { topic_id: key.topic_id, name: TOPIC.to_owned() });
+    rig.run(async move { broker.delta(1, 3, vec![deleted]).await });
+    let shown = page();
+    assert!(!shown.contains(series));
+    assert!(
+        shown.contains("kafka_log_logflushstats_logflushrateandtimems_count 1\n"),
+        "it was synced when it was closed"
+    );
+}
+
+/// Boards and alarms look there, and not only at the broker's own number.
+#[test]
+fn partitions_that_lack_a_replica_are_shown_by_topic_where_single_ones_are_not() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+        broker.produce(key, 1, Acks::All).await.expect("it leads");
+    });
+    rig.world.run_for(Duration::from_millis(1_100));
+    let mut page = String::new();
+    rig.registry.render(&mut page);
+    let series = "kafka_cluster_partition_underreplicated{topic=\"orders\",partition=\"shard-1\"}";
+    let shown: Vec<&str> = page.lines().filter(|line| line.starts_with(series)).collect();
+    assert_eq!(shown, [format!("{series} 1")]);
+}
+
+#[test]
+fn waits_of_requests_are_told_apart_and_errors_in_answers_are_counted() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let key = key_on(1, 1);
+    rig.run(async move {
+        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+        broker.produce(key, 1, Acks::All).await.expect("it leads");
+        let peer = client();
+        // The log ends there: its 20 ms pass.
+        assert_eq!(one_byte_of(&peer, key.topic_id, &[(0, 1)]).await, [0]);
+        one_byte_of(&peer, Uuid::from_bytes([9; 16]), &[(0, 0), (1, 0)]).await;
+    });
+    rig.world.run_for(Duration::from_millis(10));
+    let mut page = String::new();
+    rig.registry.render(&mut page);
+    let value = |series: &str| {
+        let line = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        line.unwrap_or_else(|| panic!("no {series}")).parse::<f64>().unwrap()
+    };
+    let errors = "kafka_network_requestmetrics_errors_total{request=\"Fetch\",error=\"UNKNOWN_TOPIC_ID\"}";
+    assert!((value(errors) - 2.0).abs() < 0.1);
+    let waited = value("kafka_network_requestmetrics_remotetimems_sum{request=\"Fetch\"}");
+    assert!((15.0..25.0).contains(&waited), "{waited} ms");
+    let worked = value("kafka_network_requestmetrics_localtimems_sum{request=\"Fetch\"}");
+    assert!(worked < 10.0, "{worked} ms");
+    assert!(value("kafka_network_requestmetrics_responsesendtimems_count{request=\"Fetch\"}") > 1.9);
+    let in_line = |shard| value(&format!("kafka_network_requestchannel_responsequeuesize{{shard=\"{shard}\"}}"));
+    assert!(in_line(0).abs() + in_line(1).abs() < 0.1, "every answer has had its turn");
+}
+
+#[test]
+fn fetches_of_consumers_and_of_replicas_are_also_counted_apart() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let (broker, key) = (rig.broker.clone(), key_on(1, 1));
+    rig.run(async move {
+        broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
+        broker.produce(key, 1, Acks::All).await.expect("it leads");
+        let peer = client();
+        for _ in 0..2 {
+            one_byte_of(&peer, key.topic_id, &[(0, 0)]).await;
+        }
+        peer.call(&follower_fetch(key, 1, 0), 17, Duration::from_secs(5)).await.unwrap();
+    });
+    rig.world.run_for(Duration::from_millis(10));
+    let mut page = String::new();
+    rig.registry.render(&mut page);
+    for (request, count) in [("Fetch", 3), ("FetchConsumer", 2), ("FetchFollower", 1)] {
+        for name in ["requests_total", "totaltimems_count"] {
+            let line = format!("kafka_network_requestmetrics_{name}{{request=\"{request}\"}} {count}\n");
+            assert!(page.contains(&line), "{line} is missing in {page}");
+        }
+    }
+}
+
+#[test]
+fn requests_are_counted_and_timed_by_api() {
+    let rig = Rig::new(2, FolderState::new("/data".into()));
+    let broker = rig.broker.clone();
+    let sent = Registry::new().counters(Description::new("sent_bytes_total", "Sent.")).with(&[]);
+    let sending = sent.clone();
+    rig.run(async move {
+        broker.image(&[0, 1], &[]).await;
+        let peer = client().counted(sending);
+        for _ in 0..3 {
+            peer.call(&MetadataRequest::default(), 12, Duration::from_secs(5)).await.unwrap();
+        }
+        let stream = sakia_io::Stream::connect("broker", PORT).await.unwrap();
+        stream.send(Bytes::from_static(b"GET / HTTP/1.1\r\n")).await.unwrap();
+        let (received, _) = stream.recv(bytes::BytesMut::with_capacity(64)).await;
+        assert_eq!(received.unwrap(), 0, "the connection is closed");
+    });
+    rig.world.run_for(Duration::from_millis(10));
+    let mut page = String::new();
+    rig.registry.render(&mut page);
+    for line in [
+        "kafka_network_requestmetrics_requests_total{request=\"Metadata\"} 3",
+        "kafka_network_requestmetrics_totaltime_seconds_count{request=\"Metadata\"} 3",
+        "sakia_bad_connections_total 1",
+    ] {
+        let shown = page.lines().any(|shown| shown == line);
+        let like = page.lines().filter(|shown| shown.contains("requestmetrics_requests_total{"));
+        assert!(shown, "{line}: {:?}", like.collect::<Vec<_>>());
+    }
+    let of_sockets = |name: &str| -> u64 {
+        let series = format!("kafka_server_socket_server_metrics_{name} ");
+        page.lines().find_map(|line| line.strip_prefix(&series)).expect("it is shown").parse().unwrap()
+    };
+    assert_eq!(of_sockets("connection_creation_total"), 2);
+    assert_eq!(of_sockets("connection_close_total") + of_sockets("connection_count"), 2);
+    assert_eq!(of_sockets("incoming_byte_total"), sent.value());
+    assert!(of_sockets("outgoing_byte_total") > 0 && of_sockets("connection_close_total") > 0);
+}

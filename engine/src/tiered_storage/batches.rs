@@ -1,0 +1,90 @@
+//! Which batches of a part a reader gets. Pure.
+
+use std::ops::Range;
+
+use sakia_log::AtLeastOne;
+use sakia_protocol::batch::{StoredBatch, headers};
+use sakia_protocol::ids::Offset;
+
+/// What is wanted of a part.
+#[derive(Clone, Copy, Debug)]
+pub struct Wanted {
+    /// The first offset, or else the next one that there is.
+    pub from: Offset,
+    /// Batches that reach above it are not given.
+    pub below: Offset,
+    /// Bytes of all batches.
+    pub bytes_max: usize,
+    /// Whether the first is given even if it is larger.
+    pub at_least_one: AtLeastOne,
+}
+
+/// What a part has of it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Found {
+    /// These bytes, whole batches, and the offset behind them.
+    Batches(Range<usize>, Offset),
+    /// There is a batch, but a bound leaves no room for it.
+    Withheld,
+    /// No batch of it ends behind `from`.
+    Nothing,
+}
+
+/// Picks from the batches of a part, whose checksum was right.
+#[must_use]
+pub fn select(bytes: &[u8], wanted: Wanted) -> Found {
+    let mut taken: Option<(Range<usize>, Offset)> = None;
+    for StoredBatch { header: batch, position: at, .. } in headers(bytes) {
+        let end = at + batch.len;
+        if batch.next_offset() > wanted.from {
+            let start = taken.as_ref().map_or(at, |(range, _)| range.start);
+            let is_first = taken.is_none() && wanted.at_least_one == AtLeastOne::Yes;
+            if batch.next_offset() > wanted.below || (end - start > wanted.bytes_max && !is_first) {
+                return taken.map_or(Found::Withheld, |(range, next)| Found::Batches(range, next));
+            }
+            taken = Some((start..end, batch.next_offset()));
+        }
+    }
+    taken.map_or(Found::Nothing, |(range, next)| Found::Batches(range, next))
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, StampedTime};
+    use sakia_protocol::ids::LeaderEpoch;
+
+    use super::*;
+
+    /// Batches of two records, from offset 10 on; and where each ends.
+    fn part() -> (Vec<u8>, Vec<usize>) {
+        let (mut bytes, mut ends) = (Vec::new(), Vec::new());
+        for number in 0..3 {
+            let mut batch = BatchBuilder::new(Compression::None);
+            for value in [b"one", b"two"] {
+                batch.push(NewRecord { timestamp_ms: 5, key: None, value: Some(value), headers: &[] });
+            }
+            let batch = batch.build();
+            let base = Offset::new(10 + number * 2);
+            bytes.extend_from_slice(&batch.place(base, LeaderEpoch::new(1), StampedTime::FromRecords).to_bytes());
+            ends.push(bytes.len());
+        }
+        (bytes, ends)
+    }
+
+    #[test]
+    fn whole_batches_are_given_up_to_the_bounds() {
+        let (bytes, ends) = part();
+        let find = |from, below, bytes_max, at_least_one| {
+            let wanted = Wanted { from: Offset::new(from), below: Offset::new(below), bytes_max, at_least_one };
+            select(&bytes, wanted)
+        };
+        let all = |range, next| Found::Batches(range, Offset::new(next));
+        assert_eq!(find(0, 99, 1 << 20, AtLeastOne::No), all(0..ends[2], 16));
+        assert_eq!(find(13, 99, 1 << 20, AtLeastOne::No), all(ends[0]..ends[2], 16), "from within a batch");
+        assert_eq!(find(10, 15, 1 << 20, AtLeastOne::No), all(0..ends[1], 14), "not above the high watermark");
+        assert_eq!(find(12, 99, ends[0], AtLeastOne::No), all(ends[0]..ends[1], 14));
+        assert_eq!(find(12, 99, 1, AtLeastOne::Yes), all(ends[0]..ends[1], 14));
+        assert_eq!(find(12, 99, 1, AtLeastOne::No), Found::Withheld);
+        assert_eq!(find(16, 99, 1 << 20, AtLeastOne::Yes), Found::Nothing);
+    }
+}

@@ -1,0 +1,183 @@
+//! Readers of one segment, where memory has room for two of its parts.
+//!
+//! Time is the simulator's: a GET takes a few milliseconds.
+
+use std::path::Path;
+
+use sakia_io::sim::World;
+use sakia_io::{Signal, timeout};
+use sakia_metrics::Registry;
+use sakia_protocol::ids::{BrokerId, Offset, PartitionIndex};
+use sakia_remote::store::SimulatedBucket;
+use sakia_remote::tier::{Part, TierSegment};
+
+use super::*;
+use crate::counters::BrokerCounters;
+use crate::tiered_storage::QuotaSettings;
+
+const RECORDS: &[u8] = b"123456789";
+/// What the definition of CRC-32C gives for them.
+const CRC: u32 = 0xe306_9283;
+const BYTES_MAX: usize = 2 * RECORDS.len();
+const SOON: Duration = Duration::from_millis(50);
+const NO_QUOTA: u64 = u64::MAX;
+
+struct Rig {
+    reads: Rc<TierReads>,
+    key: PartitionKey,
+    tiered: Tiered,
+    contents: Contents,
+    payer: Payer,
+}
+
+impl Rig {
+    fn new(bytes_per_second: u64) -> Self {
+        let (id, base, next) = (Uuid::from_bytes([1; 16]), Offset::ZERO, Offset::new(1));
+        let key = PartitionKey { topic_id: id, partition: PartitionIndex::new(0) };
+        let broker = BrokerId::new(1);
+        let segment = TierSegment { id, base, next, epochs: Vec::new(), max_timestamp_ms: -1, length: 0, broker };
+        let parts = vec![Part { next, length: 9, crc32c: CRC, max_timestamp_ms: -1 }; 2 * TIER_STALLED_MAX];
+        let (bucket, space) = (SimulatedBucket::new(1), TierSpace::new("tier", "one"));
+        (0..3).for_each(|number| bucket.overwrite(&space.part(&key, &segment, number), Bytes::from_static(RECORDS)));
+        let quota = Arc::new(Quota::new(QuotaSettings { bytes_per_second, window: Duration::ZERO }));
+        let files = ContentsFiles::new(Path::new("/data"), 1);
+        let reads = TierReads::new(Rc::new(bucket.client("broker")), BYTES_MAX, quota, files, None);
+        reads.begin(space);
+        let counters = BrokerCounters::new(&Registry::new()).of_topic("cold").tier_reads;
+        Self {
+            reads,
+            key,
+            tiered: Tiered { segment, contents_length: 0 },
+            contents: Contents { base, parts, epochs: Vec::new(), producers: Bytes::new(), aborted: Vec::new() },
+            payer: Payer { client_id: None, topic: Arc::from("cold"), counters },
+        }
+    }
+
+    fn place(&self, number: usize) -> PartPlace<'_> {
+        PartPlace { key: &self.key, tiered: &self.tiered, contents: &self.contents, number }
+    }
+
+    /// Asks for a part that is not here. Gives what wakes its reader.
+    fn ask(&self, number: usize) -> Signal {
+        let signal = Signal::new();
+        let raised = signal.clone();
+        assert!(matches!(self.reads.part(self.place(number), &self.payer, move || raised.raise()), Got::Awaited));
+        assert!(self.reads.held.borrow().bytes <= BYTES_MAX);
+        signal
+    }
+
+    fn take(&self, number: usize) {
+        self.take_some(number);
+        self.reads.leave_part(self.tiered.segment.id, number);
+    }
+
+    fn take_some(&self, number: usize) {
+        assert!(matches!(self.reads.part(self.place(number), &self.payer, || ()), Got::Here(_)));
+    }
+
+    async fn read(&self, number: usize) {
+        assert!(is_woken(&self.ask(number), SOON).await);
+        self.take(number);
+    }
+
+    fn holds(&self) -> [bool; 3] {
+        [0, 1, 2].map(|number| self.reads.holds_part(&self.tiered, number))
+    }
+}
+
+async fn is_woken(signal: &Signal, within: Duration) -> bool {
+    timeout(within, signal.wait()).await.is_ok()
+}
+
+fn run(test: impl Future<Output = ()> + 'static) {
+    let world = World::new(1);
+    let machine = world.machine("broker");
+    world.block_on(&machine, Duration::from_mins(1), test).unwrap();
+}
+
+#[test]
+fn at_the_bound_the_part_goes_that_was_not_asked_for_longest() {
+    run(async {
+        let rig = Rig::new(NO_QUOTA);
+        rig.read(0).await;
+        rig.read(1).await;
+        rig.take(0);
+        rig.read(2).await;
+        assert_eq!(rig.holds(), [true, false, true]);
+        assert_eq!(rig.payer.counters.requests.value(), 3);
+    });
+}
+
+#[test]
+fn who_found_no_room_is_woken_when_another_has_taken_his_part() {
+    run(async {
+        let rig = Rig::new(NO_QUOTA);
+        let [_, _, third] = [0, 1, 2].map(|number| rig.ask(number));
+        // Reading ahead does not take the place of who waits.
+        rig.reads.begin_part(rig.place(2), &rig.payer);
+        assert!(!is_woken(&third, 10 * SOON).await, "what nobody has got yet stays");
+        rig.take(1);
+        assert!(is_woken(&third, SOON).await);
+        rig.take(2);
+        assert_eq!(rig.holds(), [true, false, true]);
+    });
+}
+
+#[test]
+fn parts_that_nobody_takes_give_way_in_time_and_those_who_wait_have_a_bound() {
+    run(async {
+        let rig = Rig::new(NO_QUOTA);
+        let signals: Vec<Signal> = (0..rig.contents.parts.len()).map(|number| rig.ask(number)).collect();
+        assert_eq!(rig.reads.held.borrow().stalled.len(), TIER_STALLED_MAX);
+        assert!(!is_woken(&signals[2], TIER_UNREAD_KEPT - SOON).await);
+        let again = rig.ask(2);
+        assert!(is_woken(&again, 3 * SOON).await);
+        rig.take(2);
+        assert!(rig.reads.held.borrow().stalled.is_empty());
+        assert_eq!(rig.payer.counters.requests.value(), 3, "nothing is read for those who never asked again");
+    });
+}
+
+#[test]
+fn who_was_beyond_the_quota_is_woken_when_it_lets_him_read() {
+    run(async {
+        // One part a second.
+        let rig = Rig::new(9);
+        rig.read(0).await;
+        for number in 1..3 {
+            let signal = rig.ask(number);
+            assert!(!is_woken(&signal, Duration::from_secs(1) - SOON).await);
+            assert!(is_woken(&signal, 2 * SOON).await);
+            rig.take(number);
+        }
+    });
+}
+
+#[test]
+fn a_part_stays_from_one_fetch_of_it_to_the_next() {
+    run(async {
+        let rig = Rig::new(NO_QUOTA);
+        let [_, _, third] = [0, 1, 2].map(|number| rig.ask(number));
+        for _ in 0..4 {
+            assert!(!is_woken(&third, TIER_BEGUN_KEPT / 2).await);
+            rig.take_some(0);
+            rig.take_some(1);
+        }
+        assert!(is_woken(&third, TIER_BEGUN_KEPT + SOON).await, "their readers have left");
+        assert_eq!(rig.payer.counters.requests.value(), 3);
+    });
+}
+
+#[test]
+fn the_quota_goes_to_who_asked_first_however_often_others_ask() {
+    run(async {
+        let rig = Rig::new(9);
+        rig.read(0).await;
+        let first = rig.ask(2);
+        while !is_woken(&first, Duration::from_millis(1)).await {
+            rig.reads.begin_part(rig.place(1), &rig.payer);
+            rig.ask(1);
+        }
+        assert_eq!(rig.holds(), [true, false, true]);
+    });
+}
