@@ -46,6 +46,21 @@ impl Rig {
         Self::with(seed, brokers, configs, &[])
     }
 
+    /// Starts three brokers for a topic with two replicas. The metadata topic has a replica on each broker, so tiering
+    /// continues while one of them is down.
+    fn with_spare_broker(seed: u64) -> Self {
+        Self::on_some(seed, (3, 2), &[], &[("remote.log.metadata.topic.replication.factor", "3")])
+    }
+
+    /// Returns the indexes in `cluster.brokers` of the leader and the follower of a topic with two replicas.
+    fn leader_and_follower(&self) -> (usize, usize) {
+        let leader = checks::leader_of(&self.cluster, &self.place);
+        let replicas = checks::assigned(&self.cluster, &self.place);
+        let is_replica = |index: usize| replicas.iter().any(|node| node.id == self.cluster.brokers[index].id);
+        let follower = (0..self.cluster.brokers.len()).find(|index| *index != leader && is_replica(*index));
+        (leader, follower.expect("the topic has two replicas"))
+    }
+
     fn with(
         seed: u64,
         brokers: usize,
@@ -332,8 +347,8 @@ fn a_leader_does_not_say_where_the_store_ends_before_it_has_read_the_events() {
 #[test]
 fn a_follower_whose_end_left_the_disks_goes_on_behind_the_store_and_can_lead() {
     for seed in 1..=3 {
-        let mut rig = Rig::new(seed, 2, &[]);
-        let follower = 1 - checks::leader_of(&rig.cluster, &rig.place);
+        let mut rig = Rig::with_spare_broker(seed);
+        let (leader, follower) = rig.leader_and_follower();
         rig.cluster.crash_broker(follower, Crash::Kill);
         rig.cluster.world.run_for(2 * SECOND);
         let end = rig.offset(LATEST);
@@ -343,7 +358,7 @@ fn a_follower_whose_end_left_the_disks_goes_on_behind_the_store_and_can_lead() {
         let counted = |what| format!("kafka_server_brokertopicmetrics_buildremotelogauxstate{what}_total");
         assert!(rig.cluster.metric(&counted("requests"), "cold") > 0, "seed {seed}: it was looked up in the store");
         assert_eq!(rig.cluster.metric(&counted("errors"), "cold"), 0, "seed {seed}: and found");
-        rig.cluster.crash_broker(1 - follower, Crash::Kill);
+        rig.cluster.crash_broker(leader, Crash::Kill);
         rig.cluster.world.run_for(3 * SECOND);
         assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: its log starts where the other's did");
         rig.read_all(Source::Leader);
@@ -354,8 +369,8 @@ fn a_follower_whose_end_left_the_disks_goes_on_behind_the_store_and_can_lead() {
 /// Case s3-2, and remote-wal-3: what may not be read is not taken for missing. Else the log would go on without its leaderships and producers.
 #[test]
 fn a_follower_waits_for_a_store_that_denies_access_and_then_lacks_nothing() {
-    let mut rig = Rig::new(4, 2, &[]);
-    let follower = 1 - checks::leader_of(&rig.cluster, &rig.place);
+    let mut rig = Rig::with_spare_broker(4);
+    let (_, follower) = rig.leader_and_follower();
     rig.cluster.crash_broker(follower, Crash::Kill);
     rig.cluster.world.run_for(2 * SECOND);
     rig.wait_for_local_start(rig.offset(LATEST) + 100);
@@ -374,7 +389,7 @@ fn a_follower_waits_for_a_store_that_denies_access_and_then_lacks_nothing() {
 /// Its original is older than all that the next leader got from the one before.
 #[test]
 fn a_batch_that_is_sent_again_to_a_leader_that_began_behind_the_store_stands_there_once() {
-    let mut rig = Rig::new(1, 2, &[]);
+    let mut rig = Rig::with_spare_broker(1);
     let kafka = Kafka::new("again", &rig.cluster.hosts());
     let encoding = async move {
         let (id, epoch) = kafka.producer_id().await.expect("every broker is up");
@@ -385,14 +400,14 @@ fn a_batch_that_is_sent_again_to_a_leader_that_began_behind_the_store_stands_the
     };
     let records = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, encoding).expect("it is answered");
     let stands = rig.send(&records);
-    let follower = 1 - checks::leader_of(&rig.cluster, &rig.place);
+    let (leader, follower) = rig.leader_and_follower();
     rig.cluster.crash_broker(follower, Crash::Kill);
     rig.cluster.world.run_for(2 * SECOND);
     rig.wait_for_local_start(rig.offset(LATEST) + 100);
     rig.cluster.start_broker(follower);
     checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
     assert!(rig.cluster.metric("kafka_server_brokertopicmetrics_buildremotelogauxstaterequests_total", "cold") > 0);
-    rig.cluster.crash_broker(1 - follower, Crash::Kill);
+    rig.cluster.crash_broker(leader, Crash::Kill);
     rig.wait_for_more(1);
     assert!(rig.offset(EARLIEST_LOCAL) > stands, "the new leader does not have it");
     assert_eq!(rig.send(&records), stands);
@@ -525,8 +540,8 @@ fn of_two_readers_of_a_partition_the_first_pays_and_what_is_in_memory_is_free() 
 
 #[test]
 fn a_search_is_charged_to_who_asks_and_the_beginning_of_a_follower_to_the_broker() {
-    let mut rig = Rig::new(1, 2, &[]);
-    let follower = 1 - checks::leader_of(&rig.cluster, &rig.place);
+    let mut rig = Rig::with_spare_broker(1);
+    let (_, follower) = rig.leader_and_follower();
     rig.cluster.crash_broker(follower, Crash::Kill);
     rig.cluster.world.run_for(2 * SECOND);
     let end = rig.offset(LATEST);
@@ -820,7 +835,9 @@ fn a_broker_with_an_empty_disk_leads_on_behind_the_store_and_the_bucket_keeps_no
 /// Rule: R22. Objects go in their order, and its segment would stay open for a week.
 #[test]
 fn one_record_of_a_quiet_topic_does_not_keep_the_objects_of_a_busy_one() {
-    let rig = Rig::on_some(1, (2, 1), &[("remote.wal.ack", "object")], &[("remote.wal.retention.ms", "2000")]);
+    // Each segment waits for two replicated metadata events, so tiering keeps up only if segments are large enough.
+    let configs = [("remote.wal.ack", "object"), ("segment.bytes", "60000")];
+    let rig = Rig::on_some(1, (2, 1), &configs, &[("remote.wal.retention.ms", "2000")]);
     let busy_leader = rig.cluster.brokers[checks::leader_of(&rig.cluster, &rig.place)].id;
     let kafka = Kafka::new("quiet", &rig.cluster.hosts());
     let writing = async move {
