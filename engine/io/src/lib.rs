@@ -37,6 +37,7 @@ mod uring;
 
 pub use blocking::blocking;
 pub use file::{File, OpenOptions};
+pub use log_rate_limiter::LogRateLimiter;
 pub use mailbox::{Closed, Receiver, Sender, TrySendError, mailbox};
 pub use memory::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Lease, ReadBuffer};
 pub use moment::Moment;
@@ -45,6 +46,7 @@ pub use oneshot::{Answer, Reply, oneshot};
 pub use preflight::{PreflightError, open_files_limit, preflight, write_remedy};
 pub use shard::{Progress, Shard, ShardHandle, ShardMain, ShardSpec, Spawner, Threads, with_bulk_threads};
 pub use signal::Signal;
+pub use sync::backoff::Backoff;
 pub use task::{Class, Task, give_way, spawn, yield_now};
 pub use time::{
     Elapsed, Sleep, fill_random, half_by_chance, idle_time, in_shard, now, random_bytes, random_u64, shard_name, sleep,

@@ -1,5 +1,6 @@
 //! Synchronization primitives for the tasks of one shard. None of them is `Send`.
 
+pub mod backoff;
 pub mod local_mutex;
 pub mod notify;
 pub mod queue;
