@@ -5,11 +5,11 @@ pub mod copies;
 pub mod page;
 pub mod replicas;
 pub mod requests;
-pub mod sockets;
 
 use std::sync::Arc;
 
 use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, Registry, Unit};
+use sakia_network::metrics::SocketCounters;
 
 use crate::tiered_storage::metrics::{ClientFamilies, TierGauges};
 use crate::tiered_storage::task_metrics::TierWork;
@@ -17,7 +17,6 @@ use bill::BillCounters;
 use copies::CopyCounters;
 use replicas::{GroupGauges, ReplicaCounters, WaitingGauges};
 use requests::RequestFamilies;
-use sockets::SocketCounters;
 
 /// Topics with series of their own; the rest is counted together.
 const TOPIC_SERIES_MAX: usize = 10_000;

@@ -5,8 +5,6 @@
 
 pub mod api;
 pub mod cluster;
-pub mod connection;
-pub mod control;
 pub mod coordinators;
 pub mod counters;
 pub mod messages;
@@ -15,8 +13,5 @@ pub mod placement;
 pub mod remote_wal;
 pub mod replica_fetcher;
 pub mod replica_manager;
-pub mod right_of_way;
-pub mod rpc;
 pub mod server;
-pub mod settings;
 pub mod tiered_storage;

@@ -14,7 +14,6 @@ use sakia_controller::command::NewRun;
 use sakia_io::{Lease, Reply, Sender, Signal};
 use sakia_metadata::image::Run;
 use sakia_metadata::{Event, Image};
-use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
 use sakia_protocol::fetch_response::AbortedTransaction;
@@ -701,16 +700,6 @@ pub enum Named {
     /// A slice of it may lie in them all the same.
     No,
 }
-
-/// Requests of clients that brokers send to the controller as they were received.
-pub const FORWARDED: [ApiKey; 6] = [
-    ApiKey::CreateTopics,
-    ApiKey::DeleteTopics,
-    ApiKey::CreatePartitions,
-    ApiKey::DescribeQuorum,
-    ApiKey::ElectLeaders,
-    ApiKey::IncrementalAlterConfigs,
-];
 
 /// What the control shard is told or asked.
 pub enum ControlMessage {

@@ -12,6 +12,7 @@
 //! - Each family has a series limit. Updates for further label values go to one overflow series whose labels are all
 //!   [`OTHER`], so sums over the family remain exact.
 
+mod gauge_guard;
 mod label;
 mod recent;
 mod registry;
@@ -19,6 +20,7 @@ mod series;
 mod summary;
 mod text;
 
+pub use gauge_guard::Waits;
 pub use label::{LABEL_BYTES_MAX, NONE, OTHER, label_value};
 pub use registry::{Counters, Described, Description, Gauges, Histograms, Registry, SERIES_MAX, Whole};
 pub use series::{Counter, Gauge, Histogram, LATENCY_MICROS, STORE_MICROS, Unit};

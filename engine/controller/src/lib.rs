@@ -27,6 +27,7 @@ pub mod placement;
 mod raft_types;
 mod recent;
 mod runtime;
+pub mod server;
 pub mod sessions;
 mod snapshot;
 mod state_machine;

@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+/// Longest wait that the controller grants a broker.
+pub const STREAM_WAIT_MAX: Duration = Duration::from_secs(30);
+
 /// The maximum number of registered brokers.
 pub const BROKERS_MAX: usize = 1_000;
 /// The maximum number of distinct broker IDs ever registered. Each keeps a partition of the WAL metadata topic.
@@ -58,8 +61,6 @@ pub const LOG_JOBS_WAITING_MAX: usize = 1_024;
 /// The maximum number of concurrent fencing proposals.
 pub const FENCES_AT_ONCE: usize = 64;
 
-/// The maximum number of voters. Five tolerate two failures, and each additional voter slows down commits.
-pub const VOTERS_MAX: usize = 5;
 /// The size at which an `AppendEntries` message stops accepting entries.
 pub const PEER_ENTRIES_BYTES_SOFT_MAX: usize = 1 << 20;
 /// The maximum number of snapshot bytes in one message.

@@ -6,6 +6,7 @@
 pub mod event;
 pub mod image;
 pub mod read_replica;
+pub mod store_capability;
 pub mod wire;
 
 pub use event::Event;

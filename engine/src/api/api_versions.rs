@@ -1,12 +1,12 @@
 //! ApiVersions: what this broker serves. Answered in any version, also ones we have never heard of. Pure.
 
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::header::encode_response;
 use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 
 use super::{SUPPORTED, decode, respond};
-use crate::connection::{Request, Response};
 
 pub(super) fn answer(request: &Request) -> Response {
     let (_, min, max) = range_of(ApiKey::ApiVersions);

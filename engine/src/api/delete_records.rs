@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Answer, oneshot};
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{Offset, PartitionKey};
 use sakia_protocol::messages::delete_records::{
@@ -15,7 +16,6 @@ use sakia_remote::tier::TIER_METADATA_TOPIC;
 
 use super::metadata::INTERNAL_TOPICS;
 use super::{decode, partition_meant, respond, topic_meant};
-use crate::connection::{Request, Response};
 use crate::messages::{Refusal, ShardMessage};
 use crate::replica_manager::ReplicaManager;
 

@@ -3,13 +3,13 @@
 use std::rc::Rc;
 
 use sakia_metadata::image::Standing;
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
 };
 
 use super::{decode, metadata, respond};
-use crate::connection::{Request, Response};
 use crate::replica_manager::ReplicaManager;
 
 const OPERATIONS_UNKNOWN: i32 = i32::MIN;

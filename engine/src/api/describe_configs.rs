@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use sakia_config::{BROKER, Kind, Setting, TOPIC, find};
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,
@@ -9,9 +11,7 @@ use sakia_protocol::messages::describe_configs::{
 };
 
 use super::{decode, each_once, respond};
-use crate::connection::{Request, Response};
 use crate::replica_manager::ReplicaManager;
-use crate::settings::{BROKER, Kind, Setting, TOPIC, find};
 
 // Kafka's resource types, sources and value types.
 const RESOURCE_TOPIC: i8 = 2;

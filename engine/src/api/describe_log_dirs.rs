@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use sakia_io::oneshot;
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::messages::describe_log_dirs::{
     DescribableLogDirTopic, DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse,
     DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 
 use super::{decode, respond};
-use crate::connection::{Request, Response};
 use crate::messages::{LogSize, ShardMessage};
 use crate::placement::ShardId;
 use crate::replica_manager::ReplicaManager;

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, TopicImage};
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_topic_partitions::{
@@ -16,7 +17,6 @@ use sakia_protocol::messages::describe_topic_partitions::{
 
 use super::metadata::{INTERNAL_TOPICS, is_alive, live_leader};
 use super::{decode, respond};
-use crate::connection::{Request, Response};
 use crate::replica_manager::ReplicaManager;
 
 /// Partitions in one answer that describes topics (Kafka's default). The rest comes with the next ones.

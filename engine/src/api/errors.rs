@@ -1,6 +1,6 @@
 //! Where each answer has its error codes, for whoever counts them.
 
-use crate::connection::Notes;
+use sakia_network::connection::Notes;
 
 /// Something that holds error codes.
 pub(super) trait Errors {

@@ -15,6 +15,8 @@ use std::time::Duration;
 use sakia_io::sync::semaphore::Held;
 use sakia_io::{Answer, Elapsed, Moment, Reply, Signal, now, oneshot, timeout};
 use sakia_log::AtLeastOne;
+use sakia_metrics::Waits;
+use sakia_network::connection::{Heat, LocalFuture, Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::{
     CurrentLeader, DivergingEpoch, FetchResponseStart, FetchResponseWriter, FetchedPartition, NodeEndpoint,
@@ -24,8 +26,6 @@ use sakia_protocol::ids::TopicId;
 use sakia_protocol::topic_ref::TopicRef;
 
 use super::{name_and_id, partition_meant, replica_fetch, topic_meant};
-use crate::connection::{Heat, LocalFuture, Request, Response};
-use crate::counters::replicas::Waits;
 use crate::messages::{ConsumerReader, FetchOrder, PartitionRead, ReadResult, Reader, ShardMessage, Waiting};
 use crate::placement::ShardId;
 use crate::replica_manager::ReplicaManager;
@@ -69,7 +69,11 @@ pub(super) struct FetchingTopic {
     pub(super) rows: Vec<(usize, i32)>,
 }
 
-pub(super) fn start(shard: Rc<ReplicaManager>, request: Request) -> LocalFuture<Response> {
+pub(super) fn start(
+    shard: Rc<ReplicaManager>,
+    request: Request,
+    state: super::ConnectionState,
+) -> LocalFuture<Response> {
     Box::pin(async move {
         let mut view = FetchView::new();
         if let Err(error) = view.decode(&request.frame, request.body_start, request.api_version) {
@@ -83,7 +87,7 @@ pub(super) fn start(shard: Rc<ReplicaManager>, request: Request) -> LocalFuture<
         match view.replica() {
             Some(replica) => {
                 request.notes.replica();
-                replica_fetch::answer(shard, request, &view, replica, fetching).await
+                replica_fetch::answer(shard, request, &state, &view, replica, fetching).await
             }
             None => {
                 take_apart(&shard, &view, &mut fetching);

@@ -4,12 +4,12 @@ use std::rc::Rc;
 
 use sakia_coordinator::partition_for;
 use sakia_io::oneshot;
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, PartitionKey};
 use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 
 use super::{decode, each_once, respond};
-use crate::connection::{Request, Response};
 use crate::messages::ControlMessage;
 use crate::replica_manager::{OFFSETS_TOPIC, ReplicaManager};
 

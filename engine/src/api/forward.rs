@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
 use sakia_io::{oneshot, timeout};
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Uuid;
@@ -25,7 +26,6 @@ use sakia_protocol::messages::incremental_alter_configs::{
 };
 
 use super::{decode, respond};
-use crate::connection::{Request, Response};
 use crate::messages::ControlMessage;
 use crate::replica_manager::ReplicaManager;
 

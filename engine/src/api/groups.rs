@@ -9,6 +9,7 @@ use sakia_coordinator::limits::GROUP_ID_BYTES_MAX;
 use sakia_coordinator::{GroupAnswer, GroupBody, GroupRequest, states_named};
 use sakia_io::{oneshot, random_bytes};
 use sakia_metadata::Image;
+use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{PartitionIndex, PartitionKey, Uuid};
@@ -30,7 +31,6 @@ use sakia_protocol::messages::sync_group::SyncGroupRequest;
 
 use super::find_coordinator::offsets_partition;
 use super::{decode, each_once, respond};
-use crate::connection::{LocalFuture, Request, Response};
 use crate::messages::ShardMessage;
 use crate::replica_manager::{OFFSETS_TOPIC, ReplicaManager};
 

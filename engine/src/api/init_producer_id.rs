@@ -3,11 +3,11 @@
 use std::rc::Rc;
 
 use sakia_io::oneshot;
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 
 use super::{decode, respond};
-use crate::connection::{Request, Response};
 use crate::messages::ControlMessage;
 use crate::replica_manager::ReplicaManager;
 

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Class, spawn};
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, PartitionKey};
@@ -15,7 +16,6 @@ use sakia_protocol::messages::list_offsets::{
 };
 
 use super::{decode, respond};
-use crate::connection::{Request, Response};
 use crate::messages::{LogAnswer, Question, TierSearch};
 use crate::replica_manager::ReplicaManager;
 

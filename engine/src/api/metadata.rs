@@ -9,6 +9,7 @@ use std::rc::Rc;
 use sakia_io::oneshot;
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, Standing, TopicImage};
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::messages::metadata::{
@@ -17,7 +18,6 @@ use sakia_protocol::messages::metadata::{
 };
 
 use super::{decode, each_once, respond};
-use crate::connection::{Request, Response};
 use crate::messages::ControlMessage;
 use crate::partition::read_replica::is_copied;
 use crate::replica_manager::{OFFSETS_TOPIC, ReplicaManager, WAL_METADATA_TOPIC};

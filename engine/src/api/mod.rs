@@ -23,24 +23,25 @@ mod offset_for_leader_epoch;
 mod produce;
 mod replica_fetch;
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use sakia_controller::server::FORWARDED;
 use sakia_metadata::image::TopicImage;
-use sakia_metrics::Gauge;
+use sakia_metrics::{Gauge, Waits};
+use sakia_network::connection::{Answered, Dispatch, LocalFuture, Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::{Decode, Encode, decode_leading};
 use sakia_protocol::header::encode_response;
 use sakia_protocol::ids::{PartitionIndex, PartitionKey, TopicId};
 use sakia_protocol::topic_ref::TopicRef;
+use sakia_replication::fetch_table::FetchTable;
 use tracing::debug;
 
-use crate::connection::{Answered, Dispatch, LocalFuture, Request, Response};
-use crate::counters::replicas::Waits;
 use crate::counters::requests::RequestCounters;
-use crate::messages::FORWARDED;
 use crate::replica_manager::ReplicaManager;
 use errors::Errors;
 
@@ -102,10 +103,17 @@ impl BrokerApi {
     }
 }
 
+/// The fetch session of the follower at the other end of a connection. It stays empty on a client's connection.
+///
+/// The fetch handler takes the session out while it serves a request and puts it back afterwards.
+type ConnectionState = Rc<RefCell<FetchTable>>;
+
 impl Dispatch for BrokerApi {
-    fn start(self: Rc<Self>, request: Request) -> LocalFuture<LocalFuture<Response>> {
+    type ConnectionState = ConnectionState;
+
+    fn start(self: Rc<Self>, request: Request, state: &ConnectionState) -> LocalFuture<LocalFuture<Response>> {
         let shard = self.shard.clone();
-        Box::pin(start(shard, request))
+        Box::pin(start(shard, request, state.clone()))
     }
 
     fn answered(&self, answered: &Answered) {
@@ -126,7 +134,7 @@ impl Dispatch for BrokerApi {
     }
 }
 
-async fn start(shard: Rc<ReplicaManager>, request: Request) -> LocalFuture<Response> {
+async fn start(shard: Rc<ReplicaManager>, request: Request, state: ConnectionState) -> LocalFuture<Response> {
     let key = request.api_key;
     if key == ApiKey::ApiVersions {
         return ready(api_versions::answer(&request));
@@ -137,7 +145,7 @@ async fn start(shard: Rc<ReplicaManager>, request: Request) -> LocalFuture<Respo
     shard.wait_for_cluster().await;
     match key {
         ApiKey::Produce => produce::start(shard, request).await,
-        ApiKey::Fetch => fetch::start(shard, request),
+        ApiKey::Fetch => fetch::start(shard, request, state),
         ApiKey::ListOffsets => Box::pin(list_offsets::answer(shard, request)),
         ApiKey::Metadata => Box::pin(metadata::answer(shard, request)),
         ApiKey::FindCoordinator => Box::pin(find_coordinator::answer(shard, request)),

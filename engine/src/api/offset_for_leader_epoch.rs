@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey};
 use sakia_protocol::messages::offset_for_leader_epoch::{
@@ -10,7 +11,6 @@ use sakia_protocol::messages::offset_for_leader_epoch::{
 };
 
 use super::{decode, respond};
-use crate::connection::{Request, Response};
 use crate::messages::{LogAnswer, Question};
 use crate::replica_manager::ReplicaManager;
 

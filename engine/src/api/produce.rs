@@ -13,8 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::TopicSettings;
 use sakia_io::{Answer, Moment, now, oneshot, sleep, wall_clock_ms};
 use sakia_metadata::image::{TopicImage, WalAck};
+use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchError, CheckLimits, CheckedBatch, NullKeys, RawBatch, TimestampRule, TimestampType};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionKey};
@@ -27,12 +29,10 @@ use sakia_protocol::topic_ref::TopicRef;
 
 use super::metadata::INTERNAL_TOPICS;
 use super::{name_and_id, note_trailing, partition_meant, ready, respond, topic_meant};
-use crate::connection::{LocalFuture, Request, Response};
 use crate::messages::{Acks, ProduceBatch, ProduceOrder, ProduceResult, Produced, Refusal, ShardMessage};
 use crate::partition::leader::DECOMPRESSED_BYTES_MAX;
 use crate::placement::ShardId;
 use crate::replica_manager::ReplicaManager;
-use crate::settings::TopicSettings;
 
 /// A stretch this long comes from a batch that is far from usual (a megabyte of many small records takes about 5 ms). Its
 /// request then rests as long as it ran, one such request of a shard after another: together they get half of the shard.

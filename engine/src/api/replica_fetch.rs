@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Moment, Signal, now, sleep_until};
+use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::{FetchReplica, FetchView};
 use sakia_protocol::ids::{Offset, PartitionIndex, PartitionKey};
@@ -22,7 +23,6 @@ use sakia_replication::fetch_table::{FetchRow, FetchTable};
 use sakia_replication::read_ahead::{Reach, Through};
 
 use super::fetch::{Fetching, FetchingTopic, read_all, write};
-use crate::connection::{Request, Response};
 use crate::messages::{PartitionRead, ReadResult, Reader, ReplicaReader, Waiting};
 use crate::replica_manager::ReplicaManager;
 
@@ -32,11 +32,12 @@ const HIGH_WATERMARK_WAKE: Duration = Duration::from_millis(5);
 pub(super) async fn answer(
     shard: Rc<ReplicaManager>,
     request: Request,
+    state: &super::ConnectionState,
     view: &FetchView,
     replica: FetchReplica,
     mut fetching: Fetching,
 ) -> Response {
-    let mut table = request.followed.take();
+    let mut table = state.take();
     let wanted = match wanted(view, &mut table) {
         Ok(wanted) => wanted,
         Err(why) => return Response::Close(format!("bad Fetch of replica {}: {why}", replica.id)),
@@ -53,7 +54,7 @@ pub(super) async fn answer(
     let records: usize = results.iter().map(ReadResult::record_bytes).sum();
     let (results, private) = tell(&mut table, &fetching.reads, results);
     fetching.topics = topics(&table, &results);
-    request.followed.replace(table);
+    state.replace(table);
     let response = write(&shard, &request, &fetching, results, Some(&private.encode()));
     if let Response::Pieces(pieces) = &response {
         let whole: usize = pieces.iter().map(bytes::Bytes::len).sum();

@@ -6,9 +6,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::Settings;
+use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
 use sakia_controller::apply::check_topic_name;
 use sakia_controller::limits::TOPIC_PARTITIONS_MAX;
 use sakia_io::{Class, Moment, Reply, now, sleep, spawn, timeout};
+use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
 use sakia_remote::tier::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
@@ -16,10 +19,13 @@ use tracing::{info, warn};
 
 use super::controllers::{Answer, Line};
 use super::{Broker, Place};
-use crate::control::limits::{AUTO_CREATE_MAX, AUTO_CREATES_MAX, ELSEWHERE_PAUSE};
-use crate::control::topics::{OFFSETS_TOPIC, is_internal};
-use crate::rpc::RpcError;
-use crate::settings::Settings;
+use crate::cluster::controllers::ELSEWHERE_PAUSE;
+
+/// How long a client's question waits for a topic that it creates: the controller's answer, then the shards' view.
+const AUTO_CREATE_MAX: Duration = Duration::from_secs(5);
+
+/// Questions for missing topics under way. At the bound the answer is LEADER_NOT_AVAILABLE, so that clients ask again.
+const AUTO_CREATES_MAX: usize = 64;
 
 /// Between looks whether the shards have a topic.
 const LOOK: Duration = Duration::from_millis(2);

@@ -9,8 +9,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::{Settings, Voter};
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Class, Signal};
+use sakia_network::peer::{Peer, PeerAddress, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::codec::{Decode, Reader, decode_exact};
@@ -29,9 +31,17 @@ use sakia_protocol::messages::metadata_stream::MetadataStreamResponse;
 use sakia_protocol::messages::open_run::OpenRunResponse;
 use sakia_protocol::messages::stream_floor::StreamFloorResponse;
 
-use crate::control::limits::{ADMIN_ANSWER_BYTES_MAX, CONTROLLER_ANSWER_BYTES_MAX, EAGER_HEARTBEAT};
-use crate::rpc::{Peer, PeerAddress, RpcError};
-use crate::settings::{Settings, Voter};
+use crate::cluster::session::EAGER_HEARTBEAT;
+
+/// Pause before a request goes round all controllers once more: none of them is active yet.
+pub(super) const ELSEWHERE_PAUSE: Duration = Duration::from_millis(100);
+
+/// Largest answer to anything else a broker asks the controller.
+const ADMIN_ANSWER_BYTES_MAX: usize = 64 << 20;
+
+/// Largest answer that a broker takes from the controller: the image of the largest cluster fits
+/// (`CLUSTER_PARTITIONS_MAX` partitions, about 100 MB). A larger one breaks the connection.
+const CONTROLLER_ANSWER_BYTES_MAX: usize = 512 << 20;
 
 /// Connections that do not delay each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::{Class, Reply, now, sleep, spawn};
+use sakia_network::peer::RpcError;
 use tracing::debug;
 
 use super::controllers::Forwarded;
 use super::{Broker, Place};
-use crate::control::limits::{ELSEWHERE_PAUSE, FORWARDS_MAX};
-use crate::rpc::RpcError;
+use crate::cluster::controllers::ELSEWHERE_PAUSE;
+
+/// Requests of clients on their way to the controller. At the bound further ones are answered REQUEST_TIMED_OUT at once.
+const FORWARDS_MAX: usize = 256;
 
 impl Broker {
     /// Sends a request on; the reply is the frame of the answer, or `None` if there will be none.

@@ -14,6 +14,7 @@ use std::time::Duration;
 use sakia_io::sleep;
 use sakia_log::checkpoint::{FolderIdentity, FolderRole};
 use sakia_metadata::{Event, Image};
+use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex};
 use sakia_protocol::messages::metadata_stream::{MetadataEvent, MetadataStreamRequest, MetadataStreamResponse};
@@ -21,9 +22,14 @@ use tracing::{debug, info, warn};
 
 use super::Broker;
 use super::controllers::Line;
-use crate::control::limits::{STREAM_GRACE, STREAM_WAIT};
 use crate::messages::{CombinerMessage, ShardMessage};
-use crate::rpc::RpcError;
+
+/// How long the controller may take beyond the wait it was asked for.
+const STREAM_GRACE: Duration = Duration::from_secs(10);
+
+/// How long a broker lets its stream of metadata wait for news.
+const STREAM_WAIT: Duration = Duration::from_secs(2);
+const _: () = assert!(STREAM_WAIT.as_millis() <= sakia_controller::limits::STREAM_WAIT_MAX.as_millis());
 
 /// Pause after an answer that brought nothing because of an error.
 const TROUBLE_PAUSE: Duration = Duration::from_millis(100);

@@ -18,6 +18,8 @@ mod renewal;
 mod session;
 pub mod store_capabilities;
 mod strays;
+#[cfg(test)]
+pub(crate) mod tests;
 pub mod wal_epochs;
 mod wal_topic;
 
@@ -28,6 +30,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use sakia_config::Settings;
 use sakia_io::sync::notify::Wake;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Class, Receiver, Reply, Sender, Signal, mailbox, random_bytes, spawn};
@@ -37,9 +40,8 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
 use crate::cluster::store_capabilities::Confirming;
-use crate::control::limits::PRODUCER_ID_QUESTIONS_MAX;
 use crate::messages::{Addresses, ControlMessage};
-use crate::settings::Settings;
+pub(crate) use session::SHUTDOWN_MAX;
 
 pub use clean_shutdown::leave_clean_stop;
 pub use renewal::hand_over;
@@ -48,6 +50,9 @@ use controllers::Controllers;
 use producer_ids::Question;
 use proposals::Proposals;
 use wal_epochs::Runs;
+
+/// Questions for a producer id that wait for a block. At the bound the answer is COORDINATOR_LOAD_IN_PROGRESS.
+const PRODUCER_ID_QUESTIONS_MAX: usize = 1024;
 
 /// What the control shard of a broker starts with.
 pub struct BrokerControl {

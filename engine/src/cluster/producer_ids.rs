@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use sakia_io::{Receiver, Reply, TrySendError};
 use sakia_protocol::api::error::ErrorCode;
@@ -12,7 +13,9 @@ use tracing::debug;
 
 use super::Broker;
 use super::controllers::Line;
-use crate::control::limits::PRODUCER_ID_MAX;
+
+/// How long a question for a producer id may take.
+const PRODUCER_ID_MAX: Duration = Duration::from_secs(5);
 
 /// Who wants a producer id.
 pub(super) type Question = Reply<Result<i64, ErrorCode>>;

@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use sakia_io::Reply;
 use sakia_io::sync::notify::Wake;
@@ -19,7 +20,15 @@ use tracing::{debug, warn};
 
 use super::Broker;
 use super::controllers::Line;
-use crate::control::limits::{ALTER_PARTITION_MAX, PROPOSALS_PER_REQUEST_MAX, PROPOSALS_WAITING_MAX};
+
+/// Messages with proposals that wait for the one on its way. At the bound the answer is REQUEST_TIMED_OUT.
+const PROPOSALS_WAITING_MAX: usize = 1024;
+
+/// Partitions in one AlterPartition; more go with the next.
+pub(super) const PROPOSALS_PER_REQUEST_MAX: usize = 2_000;
+
+/// How long one AlterPartition may take. Leaders propose again by themselves.
+pub(super) const ALTER_PARTITION_MAX: Duration = Duration::from_secs(10);
 
 type Answer = Reply<Vec<(PartitionKey, ErrorCode)>>;
 

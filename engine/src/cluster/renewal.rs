@@ -17,8 +17,14 @@ use sakia_protocol::ids::{BrokerEpoch, Uuid};
 use tracing::{info, warn};
 
 use super::Broker;
-use crate::control::limits::{RENEWAL_PAUSE_MAX, RENEWAL_PAUSE_MIN, SHUTDOWN_MAX};
+use crate::cluster::session::SHUTDOWN_MAX;
 use crate::messages::{Addresses, ShardMessage};
+
+/// Longest such pause; after as long without one the next comes at once. Meanwhile followers get record bytes.
+const RENEWAL_PAUSE_MAX: Duration = Duration::from_mins(10);
+
+/// Shortest pause between two registrations that one process gives up by itself (R13). It doubles with each further one.
+const RENEWAL_PAUSE_MIN: Duration = Duration::from_secs(10);
 
 /// How long a stopping broker waits until its followers have everything: longer than `remote.wal.fallback.after.ms` usually
 /// is. After it the broker stops all the same; what only it stored (acks=1) is then lost to the next leader.

@@ -13,6 +13,8 @@ use sakia_io::sync::select::{Either, either};
 use sakia_io::{Moment, half_by_chance, now, sleep};
 use sakia_log::checkpoint::MetadataSeen;
 use sakia_metadata::READ_REPLICA_FEATURE;
+use sakia_metadata::store_capability::CONFIRMING_FEATURE;
+use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
 use sakia_protocol::messages::broker_heartbeat::{BrokerHeartbeatRequest, BrokerHeartbeatResponse};
@@ -22,11 +24,23 @@ use tracing::{info, warn};
 use super::Broker;
 use super::controllers::Line;
 use super::metadata_listener::TAKEN_OVER;
-use crate::cluster::store_capabilities::CONFIRMING_FEATURE;
-use crate::control::limits::{
-    EAGER_HEARTBEAT, REGISTRATION_MAX, REGISTRATION_PAUSE, SHUTDOWN_MAX, SHUTDOWN_UNREACHABLE_MAX,
-};
-use crate::rpc::RpcError;
+
+/// How long a clean stop goes on while the controller cannot be reached at all (it may be stopping too).
+const SHUTDOWN_UNREACHABLE_MAX: Duration = Duration::from_secs(1);
+const _: () = assert!(SHUTDOWN_UNREACHABLE_MAX.as_millis() <= SHUTDOWN_MAX.as_millis());
+
+/// How long a clean stop waits for the controller to move leaderships away. Then the broker stops without it: what it
+/// led is without a leader until its session ends.
+pub(crate) const SHUTDOWN_MAX: Duration = Duration::from_millis(2_500);
+
+/// How long one attempt to register may take.
+const REGISTRATION_MAX: Duration = Duration::from_secs(10);
+
+/// Longest pause between attempts to register.
+const REGISTRATION_PAUSE: Duration = Duration::from_millis(500);
+
+/// Between heartbeats of a broker that is not yet, or no longer, served by the controller: it wants its answer soon.
+pub(super) const EAGER_HEARTBEAT: Duration = Duration::from_millis(50);
 
 /// The level of our own replication through the bucket: a reply may carry references.
 const WAL_FEATURE: &str = "sakia.wal";
@@ -160,7 +174,7 @@ impl Broker {
     fn registration_request(&self) -> BrokerRegistrationRequest {
         let in_doubt = self.in_doubt.get();
         let stopped = self.left_epoch.get().or(self.previous_broker_epoch).filter(|_| !in_doubt);
-        let listener = |listener: &crate::settings::Listener| Listener {
+        let listener = |listener: &sakia_config::Listener| Listener {
             name: listener.name.clone(),
             host: listener.host.clone(),
             port: listener.port,

@@ -10,7 +10,9 @@
 //! has added since cannot be told from one that lost none: therefore nothing is deleted at once.
 
 use std::rc::Rc;
+use std::time::Duration;
 
+use sakia_config::Settings;
 use sakia_io::{fs, sleep, wall_clock_ms};
 use sakia_log::checkpoint::MetadataSeen;
 use sakia_log::folder::{PartitionFolder, partitions, set_aside, strays, topic_of};
@@ -21,9 +23,14 @@ use tracing::{error, warn};
 
 use super::Broker;
 use super::metadata_listener::Trouble;
-use crate::control::limits::{STRAYS_KEPT, STRAYS_LOOK};
 use crate::partition::read_replica::is_copied;
-use crate::settings::Settings;
+
+/// How often folders that were set aside are looked at.
+const STRAYS_LOOK: Duration = Duration::from_hours(1);
+
+/// How long a folder that the cluster does not know is kept aside before it is deleted: the usual retention of records, and
+/// time for a person to see that the controller was restored from an old copy.
+const STRAYS_KEPT: Duration = Duration::from_hours(7 * 24);
 
 /// What an image may say about folders.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

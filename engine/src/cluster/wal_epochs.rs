@@ -18,7 +18,7 @@ use tracing::warn;
 
 use super::Broker;
 use super::controllers::Line;
-use crate::control::limits::{ALTER_PARTITION_MAX, PROPOSALS_PER_REQUEST_MAX};
+use crate::cluster::proposals::{ALTER_PARTITION_MAX, PROPOSALS_PER_REQUEST_MAX};
 use crate::messages::RunPlace;
 
 type Waiting = (RunPlace, NewRun, Reply<ErrorCode>);

@@ -7,9 +7,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_io::{now, sleep};
 use sakia_metadata::Image;
 use sakia_metadata::image::BrokerImage;
+use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, PartitionIndex};
 use sakia_protocol::messages::create_partitions::{
@@ -22,9 +24,12 @@ use tracing::{debug, info};
 
 use super::Broker;
 use super::controllers::Line;
-use crate::control::limits::{WAL_TOPIC_PATIENCE, WAL_TOPIC_REQUEST_MAX};
-use crate::control::topics::WAL_METADATA_TOPIC;
-use crate::rpc::RpcError;
+
+/// How long one request for the WAL metadata topic may take. It is repeated.
+const WAL_TOPIC_REQUEST_MAX: Duration = Duration::from_secs(10);
+
+/// How long a broker waits for those with lower numbers before it takes over their partitions of the WAL metadata topic.
+const WAL_TOPIC_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Between looks.
 const LOOK: Duration = Duration::from_millis(500);
@@ -141,7 +146,7 @@ mod tests {
     use sakia_metadata::image::Standing;
 
     use super::*;
-    use crate::control::tests::registered;
+    use crate::cluster::tests::registered;
 
     /// Brokers 7, 8, … with partitions 0, 1, …
     fn image(standings: &[Standing]) -> Image {

@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::Settings;
 use sakia_coordinator::coordinators::Coordinators;
 use sakia_coordinator::limits::RETENTION_LOOK;
 use sakia_coordinator::{Append, Clock, Effects, GroupAnswer, GroupRecord, GroupRequest, GroupSettings, Ticket};
@@ -30,12 +31,11 @@ use crate::counters::replicas::GroupGauges;
 use crate::messages::{Acks, Refusal};
 use crate::replica_manager::ReplicaManager;
 use crate::server::shard_metrics::number;
-use crate::settings::Settings;
 
 /// Bytes of records that a group coordinator puts into one batch; more go into several. One record above it is refused
 /// MESSAGE_TOO_LARGE: no follower could get it.
 const GROUP_BATCH_BYTES_MAX: usize = 16 << 20;
-const _: () = assert!(GROUP_BATCH_BYTES_MAX < crate::rpc::PEER_ANSWER_BYTES_MAX / 2);
+const _: () = assert!(GROUP_BATCH_BYTES_MAX < sakia_network::peer::PEER_ANSWER_BYTES_MAX / 2);
 
 /// How long a commit of offsets or of a group's state may take until its members are told that it failed.
 const OFFSETS_COMMIT_LIMIT: Duration = Duration::from_secs(5);

@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
+use sakia_controller::server as controller;
 use sakia_metrics::{Described, Registry};
 
-use crate::control::controller;
 use crate::counters::BrokerCounters;
 
 /// The page. `more` registers what the program counts beside the broker.

@@ -4,8 +4,7 @@
 //! A fetch stands here twice, as in Kafka: replicas wait for records all the time, which says nothing of what consumers wait for.
 
 use sakia_metrics::{Counter, Counters, Description, Histogram, Histograms, LATENCY_MICROS, Registry, Unit};
-
-use crate::connection::Answered;
+use sakia_network::connection::Answered;
 
 /// Parts of a request's time: name here, name there, what it says. In the order of [`RequestCounters::count`].
 const PHASES: [(&str, &str, &str); 4] = [

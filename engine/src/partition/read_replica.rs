@@ -5,6 +5,7 @@
 //!
 //! Invariant: a consumer gets no error because a copy lacks something: whoever cannot serve it names somebody who may.
 
+use sakia_config::TopicSettings;
 use sakia_metadata::image::{TopicImage, WalAck};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Offset};
@@ -15,7 +16,6 @@ use tracing::info;
 use super::{Partition, Role, clock};
 use crate::messages::{ConsumerReader, ReadResult};
 use crate::replica_manager::ReplicaManager;
-use crate::settings::TopicSettings;
 
 impl Partition {
     /// The copy that a consumer of another zone should read from.

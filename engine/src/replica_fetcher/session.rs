@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Class, Moment, Task, half_by_chance, now, sleep, sleep_until, spawn, timeout};
+use sakia_network::peer::{PEER_ANSWER_BYTES_MAX, Peer, PeerAddress, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
@@ -30,7 +31,6 @@ use crate::messages::{
 use crate::placement::ShardId;
 use crate::remote_wal::downloader::LONG_SLICE_BYTES;
 use crate::replica_manager::ReplicaManager;
-use crate::rpc::{PEER_ANSWER_BYTES_MAX, Peer, PeerAddress, RpcError};
 
 /// Version of the replica's Fetch: topic ids, replica epochs, our tagged field.
 const FETCH_VERSION: i16 = 17;

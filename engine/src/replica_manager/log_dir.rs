@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
+use sakia_config::TopicSettings;
 use sakia_io::{oneshot, random_u64, wall_clock_ms};
 use sakia_log::folder::{PartitionFolder, StrayFolder, delete_partition, set_aside, take_back, topic_of};
 use sakia_log::{Log, LogError, Opening};
@@ -19,7 +20,6 @@ use tracing::{info, warn};
 
 use super::{Partition, ReplicaManager};
 use crate::messages::ShardMessage;
-use crate::settings::TopicSettings;
 
 /// What is wrong with a tiered topic on a broker without the slow store.
 const NO_TIER: &str =

@@ -20,12 +20,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sakia_config::{CleanupPolicy, Settings, TopicSettings};
 use sakia_io::sync::semaphore::Room;
 use sakia_io::{Arena, Moment, Reply, Sender, Signal, oneshot};
 use sakia_log::segment::RollSettings;
 use sakia_log::{LogSettings, Older};
 use sakia_metadata::Image;
 use sakia_metadata::image::{BrokerImage, Standing, TopicImage, WalAck};
+use sakia_network::remote_read_throttle::RightOfWay;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, PartitionKey, TopicId};
 use sakia_remote::tier::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
@@ -38,8 +40,6 @@ use crate::placement::{Placement, ShardId};
 use crate::remote_wal::combiner::BucketState;
 use crate::replica_fetcher::Fetchers;
 use crate::replica_manager::outbox::Outbox;
-use crate::right_of_way::RightOfWay;
-use crate::settings::{CleanupPolicy, Settings, TopicSettings};
 
 pub use crate::coordinators::Coordination;
 pub(crate) use crate::coordinators::OFFSETS_TOPIC;
@@ -269,7 +269,9 @@ impl ReplicaManager {
 
     /// A topic's settings as its logs here want them. Copies are kept for a short time, in segments that go in time.
     pub(crate) fn log_settings(&self, settings: &TopicSettings) -> LogSettings {
-        let (mut retention, mut segment_age) = (settings.kept_on_disks(), settings.segment_age);
+        let sakia_config::RetentionLimits { bytes, age } = settings.kept_on_disks();
+        let mut retention = sakia_log::retention::RetentionSettings { bytes, age };
+        let mut segment_age = settings.segment_age;
         if let Some(kept) = self.settings.wal.copies_kept {
             retention.age = Some(retention.age.map_or(kept, |wanted| wanted.min(kept)));
             segment_age = segment_age.min(kept / 2);

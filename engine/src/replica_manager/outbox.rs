@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::WalSettings;
 use sakia_io::sync::notify::Wake;
 use sakia_io::{Moment, TrySendError, now, sleep};
 use sakia_protocol::ids::{BrokerId, PartitionKey};
@@ -18,7 +19,6 @@ use sakia_remote::pack::ReadyRange;
 
 use crate::messages::{Addresses, CombinerMessage, FetcherMessage, LentRanges, ShardMessage};
 use crate::placement::Placement;
-use crate::settings::WalSettings;
 
 /// How long a shard waits before it offers its messages again to a mailbox that was full.
 pub const LEND_RETRY: Duration = Duration::from_millis(50);

@@ -7,12 +7,12 @@ use std::rc::Rc;
 
 use sakia_io::{Class, now, spawn, timeout};
 use sakia_log::AtLeastOne;
+use sakia_metrics::Waits;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 use sakia_replication::{FetchRefusal, HandedBy, Plan, ReplyBudget};
 
 use super::ReplicaManager;
-use crate::counters::replicas::Waits;
 use crate::messages::{
     Acks, ConsumerReader, FetchOrder, LogAnswer, PartitionRead, ProduceBatch, ProduceOrder, ProduceResult, ReadResult,
     Reader, Refusal, ReplicaReader, ShardMessage, SliceReference, Waiting,

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use sakia_config::Settings;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Receiver, Reply, Signal, Task, oneshot, random_bytes, sleep, timeout};
 use sakia_log::checkpoint::{FolderRole, OffsetCheckpoint};
@@ -26,7 +27,6 @@ use crate::cluster as broker;
 use crate::messages::{Addresses, ShardCheckpoint, ShardMessage};
 use crate::replica_manager::FolderState;
 use crate::server::STOP_LIMIT;
-use crate::settings::Settings;
 
 /// Requests for a checkpoint that wait. At the bound shards wait: one write answers all of them.
 pub const CHECKPOINTS_ASKED: usize = 256;

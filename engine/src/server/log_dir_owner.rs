@@ -11,14 +11,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sakia_config::Settings;
 use sakia_controller::Controller;
+use sakia_controller::server::LOG_FOLDER;
 use sakia_io::{fs, random_bytes, sleep};
 use sakia_log::checkpoint::{FolderIdentity, FolderRole};
 use sakia_protocol::ids::Uuid;
 use tracing::warn;
-
-use crate::control::controller::LOG_FOLDER;
-use crate::settings::Settings;
 
 /// How long a look at the controller's image may wait for news, and the pause before it is open.
 const LOOK: Duration = Duration::from_millis(100);

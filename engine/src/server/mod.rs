@@ -26,7 +26,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use sakia_controller::Controller;
+use sakia_config::{Listener, Settings, TierSettings};
+use sakia_controller::server::ControllerProcess;
+use sakia_controller::{Controller, server as controller};
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Class, Receiver, Reply, ShardHandle, ShardSpec, Signal, Spawner, mailbox, oneshot, spawn, timeout};
 use sakia_log::checkpoint::FolderRole;
@@ -38,14 +40,11 @@ use tracing::{error, info, warn};
 use crate::cluster as broker;
 use crate::cluster::store_capabilities::Confirming;
 use crate::cluster::{BrokerControl, hand_over};
-use crate::control::controller;
-use crate::control::controller::ControllerProcess;
 use crate::counters::BrokerCounters;
 use crate::messages::{Addresses, ControlMessage};
 use crate::remote_wal::combiner::BucketState;
 use crate::server::http::StatusPage;
 use crate::server::log_dir::CHECKPOINTS_ASKED;
-use crate::settings::{Listener, Settings, TierSettings};
 use crate::tiered_storage::metrics::ClientCosts;
 use crate::tiered_storage::{Quota, SharedTier, TierStore};
 use log_dir::Home;
@@ -54,6 +53,7 @@ use threads::{ForCombiner, ForShards, Handles, Threads, halt, mailboxes, stop_co
 /// How long each thread of a process may take to stop cleanly. After it the process ends anyway, and the next start
 /// recovers.
 pub const STOP_LIMIT: Duration = Duration::from_secs(3);
+const _: () = assert!(crate::cluster::SHUTDOWN_MAX.as_millis() < STOP_LIMIT.as_millis());
 
 /// Makes the stores on the combiner's thread: those of all buckets, by their numbers. They count together.
 pub type StoreFactory = Box<dyn FnOnce() -> Vec<Rc<dyn ObjectStore>> + Send>;

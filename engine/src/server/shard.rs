@@ -8,17 +8,19 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 
+use sakia_config::Settings;
 use sakia_io::sync::semaphore::Room;
-use sakia_io::{Arena, Class, Listener, Receiver, Reply, Sender, Signal, Stream, idle_time, now, spawn};
+use sakia_io::{Arena, Class, Listener, Receiver, Reply, Sender, Signal, idle_time, now, spawn};
 use sakia_metadata::Image;
+use sakia_network::acceptor::{Acceptor, AcceptorConfig};
+use sakia_network::connection::ConnectionLimits;
 use sakia_replication::WalIndex;
-use tracing::{error, warn};
+use tracing::error;
 
 use crate::api::BrokerApi;
 use crate::api::fetch::{CONSUMER_ANSWER_BYTES, CONSUMER_ANSWER_BYTES_PER_SHARD_MIN};
-use crate::connection::{ConnectionLimits, LineLimit, serve};
 use crate::counters::BrokerCounters;
 use crate::messages::{Addresses, ShardCheckpoint, ShardMessage};
 use crate::partition::read::COLD_READS_MAX;
@@ -30,7 +32,6 @@ use crate::replica_fetcher::Fetchers;
 use crate::replica_manager::outbox::Outbox;
 use crate::replica_manager::producer_order::InTurn;
 use crate::replica_manager::{Coordination, FolderState, Lending, ReplicaManager, ShardTier};
-use crate::settings::Settings;
 use crate::tiered_storage::SharedTier;
 
 /// What a shard starts with.
@@ -110,15 +111,18 @@ pub async fn run(start: ShardStart) {
     });
     let reconciling = spawn(Class::Foreground, shard.clone().reconcile(applied));
     begin_tasks(&shard);
-    let door = Rc::new(Door {
-        api: BrokerApi::new(shard.clone()),
-        lines: Rc::new(LineLimit::default()),
-        sessions: start.sessions,
-        connections: start.connections,
-    });
+    let settings = &shard.settings;
+    let config = AcceptorConfig {
+        limits: ConnectionLimits { request_bytes_max: settings.request_bytes_max, idle_max: settings.idle_max },
+        max_connections: settings.connections_max,
+        open_connections: start.connections,
+        next_connection_id: start.sessions,
+        metrics: Some(shard.counters.sockets.clone()),
+    };
+    let acceptor = Acceptor::new(BrokerApi::new(shard.clone()), config);
     for address in start.listen {
         match Listener::bind(address) {
-            Ok(listener) => spawn(Class::Foreground, accept(shard.clone(), door.clone(), listener)).detach(),
+            Ok(listener) => spawn(Class::Foreground, acceptor.clone().run(listener)).detach(),
             Err(why) => {
                 error!(%address, "cannot listen: {why}");
                 shard.failure.raise();
@@ -161,46 +165,4 @@ pub(crate) enum Ending {
     Clean(Reply<ShardCheckpoint>),
     /// As a crash would: the process cannot go on.
     AtOnce,
-}
-
-/// What every connection of a shard shares.
-struct Door {
-    api: Rc<BrokerApi>,
-    lines: Rc<LineLimit>,
-    sessions: Arc<AtomicU64>,
-    connections: Arc<AtomicUsize>,
-}
-
-async fn accept(shard: Rc<ReplicaManager>, door: Rc<Door>, listener: Listener) {
-    loop {
-        match listener.accept().await {
-            Ok((stream, _)) => admit(&shard, &door, stream),
-            Err(why) => warn!("a connection could not be accepted: {why}"),
-        }
-    }
-}
-
-/// Serves a connection, unless there are too many.
-fn admit(shard: &Rc<ReplicaManager>, door: &Rc<Door>, stream: Stream) {
-    let open = door.connections.fetch_add(1, Ordering::Relaxed);
-    if open >= shard.settings.connections_max {
-        door.connections.fetch_sub(1, Ordering::Relaxed);
-        door.lines.warn(stream.peer(), "max.connections is reached");
-        return;
-    }
-    let sockets = &shard.counters.sockets;
-    sockets.open.add(1);
-    sockets.opened.increment();
-    let session = door.sessions.fetch_add(1, Ordering::Relaxed);
-    let limits =
-        ConnectionLimits { request_bytes_max: shard.settings.request_bytes_max, idle_max: shard.settings.idle_max };
-    let (shard, door) = (shard.clone(), door.clone());
-    spawn(Class::Foreground, async move {
-        serve(stream, session, door.api.clone(), limits, door.lines.clone()).await;
-        door.connections.fetch_sub(1, Ordering::Relaxed);
-        let sockets = &shard.counters.sockets;
-        sockets.open.add(-1);
-        sockets.closed.increment();
-    })
-    .detach();
 }

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use sakia_config::Settings;
 use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
 use sakia_io::sim::{Machine, World};
 use sakia_io::{
@@ -26,6 +27,7 @@ use sakia_metadata::image::{
 };
 use sakia_metadata::{Event, Image};
 use sakia_metrics::{Description, Registry};
+use sakia_network::peer::{Peer, PeerAddress, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request as WireRequest};
 use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord, StampedTime};
@@ -66,8 +68,6 @@ use crate::messages::{
 use crate::placement::{Placement, ShardId};
 use crate::remote_wal::combiner::BucketState;
 use crate::replica_manager::{FolderState, ShardStart, run};
-use crate::rpc::{Peer, PeerAddress, RpcError};
-use crate::settings::Settings;
 
 const LIMIT: Duration = Duration::from_secs(120);
 const ME: BrokerId = BrokerId::new(1);

@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use sakia_config::Settings;
 use sakia_io::{Receiver, Reply, Sender, ShardHandle, ShardSpec, Signal, Spawner, mailbox, oneshot, timeout};
 use tracing::warn;
 
@@ -23,7 +24,6 @@ use crate::remote_wal::combiner::{BucketState, CombinerStart};
 use crate::replica_manager as shard;
 use crate::replica_manager::{FolderState, ShardStart};
 use crate::server::STOP_LIMIT;
-use crate::settings::Settings;
 use crate::tiered_storage::SharedTier;
 
 /// Messages in the control shard's mailbox. At the bound senders wait.

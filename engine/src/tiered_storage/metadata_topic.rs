@@ -14,8 +14,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::Settings;
 use sakia_io::sync::semaphore::Room;
 use sakia_io::{Class, now, oneshot, sleep, spawn, timeout, wall_clock_ms};
+use sakia_network::peer::{PEER_ANSWER_BYTES_MAX, Peer, PeerAddress};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{check_replicated, for_each_record, headers};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, PartitionKey};
@@ -33,8 +35,6 @@ use crate::messages::ControlMessage;
 use crate::partition::leader::DECOMPRESSED_BYTES_MAX;
 use crate::remote_wal::gc::incarnations::FORGOTTEN_KEPT;
 use crate::replica_manager::{Partition, ReplicaManager};
-use crate::rpc::{PEER_ANSWER_BYTES_MAX, Peer, PeerAddress};
-use crate::settings::Settings;
 use crate::tiered_storage::limits::{
     TIER_CACHE_BYTES, TIER_CACHE_BYTES_PER_SHARD_MIN, TIER_METADATA_BYTES, TIER_METADATA_WAIT, TIER_SEARCHES_MAX,
     TIER_TELL_LIMIT,

@@ -28,7 +28,7 @@ pub mod task_metrics;
 pub mod transactions;
 
 pub use index_cache::ContentsFiles;
-pub use quota::{Quota, QuotaSettings};
+pub use quota::Quota;
 pub use read_cache::{Got, TierReads};
 pub use retry::patiently;
 pub use segment_catalog::{TierIndex, Tiered};

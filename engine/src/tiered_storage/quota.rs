@@ -6,16 +6,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-const SECOND_NS: u128 = 1_000_000_000;
+use sakia_config::QuotaSettings;
 
-/// Settings of a quota.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct QuotaSettings {
-    /// Bytes per second, all shards together; at least 1.
-    pub bytes_per_second: u64,
-    /// The time over which the average is taken: what was not used in it is lost.
-    pub window: Duration,
-}
+const SECOND_NS: u128 = 1_000_000_000;
 
 /// What was used of a quota.
 #[derive(Debug)]

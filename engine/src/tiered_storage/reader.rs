@@ -12,9 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::TopicSettings;
 use sakia_io::{now, sleep, timeout};
 use sakia_log::{Anew, AtLeastOne, TimestampQuery, search_batches, snapshot};
-use sakia_metrics::label_value;
+use sakia_metrics::{Waits, label_value};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::fetch_response::AbortedTransaction;
@@ -22,11 +23,9 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::tier::event::place_of;
 use sakia_remote::tier::{Contents, TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC, TierEvent};
 
-use crate::counters::replicas::Waits;
 use crate::messages::{ConsumerReader, ReadResult, TierSearch};
 use crate::partition::Partition;
 use crate::replica_manager::{ReplicaManager, ShardTier};
-use crate::settings::TopicSettings;
 use crate::tiered_storage::batches::{Found, Wanted, select};
 use crate::tiered_storage::metrics::BROKER;
 use crate::tiered_storage::read_cache::{PartPlace, Payer};

@@ -8,12 +8,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_engine::cluster::store_capabilities::{Confirming, Confirms};
+use sakia_config::Settings;
+use sakia_engine::cluster::store_capabilities::Confirming;
 use sakia_engine::server::{BrokerStart, ControllerStart, Running, StoreFactory, start_broker, start_controller};
-use sakia_engine::settings::Settings;
 use sakia_engine::tiered_storage::TierStore;
 use sakia_io::sim::{Client, Crash, Machine, World};
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Spawner, fs, sleep};
+use sakia_metadata::store_capability::Confirms;
 use sakia_metrics::Registry;
 use sakia_remote::key::KeySpace;
 use sakia_remote::store::simulated::Latency;

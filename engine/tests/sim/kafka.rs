@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::rpc::{Peer, PeerAddress, RpcError};
 use sakia_io::{Class, sleep};
+use sakia_network::peer::{Peer, PeerAddress, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::for_each_record;
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
@@ -41,7 +41,6 @@ use sakia_protocol::messages::produce::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, TopicProduceData,
 };
 use sakia_remote::direct::Committed;
-
 use tracing::debug;
 
 use crate::history::Place;

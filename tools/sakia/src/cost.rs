@@ -8,15 +8,14 @@ mod page;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use sakia_engine::settings::{Values, prices};
+use sakia_config::{Values, prices};
 use sakia_remote::cost::model::{KIP_LOAD, KIP_MACHINE, KIP_PRICES, Line, Load, MachinePrices, bill};
 use sakia_remote::cost::{Prices, S3_EXPRESS_ONE_ZONE, S3_STANDARD};
 use serde_json::{Value, json};
 
-use crate::Shown;
 use crate::failure::Failure;
 use crate::output::{print, row, table};
-use crate::properties;
+use crate::{Shown, properties};
 
 /// Verbs of `sakia cost`.
 #[derive(Subcommand)]

@@ -130,7 +130,7 @@ fn main() -> ExitCode {
         Command::Cost(command) => cost::run(&command),
         Command::Tier(command) => tier::run(command),
         Command::Wal(command) => wal_dump::run(&command),
-        Command::Settings => output::write(&sakia_engine::settings::markdown()),
+        Command::Settings => output::write(&sakia_config::markdown()),
         Command::Metrics => output::write(&sakia_engine::counters::page::markdown(process_metrics::register)),
     };
     match result {

@@ -13,13 +13,14 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sakia_engine::cluster::store_capabilities::{Confirming, Confirms};
+use sakia_config::{Listener, Role, Settings};
+use sakia_engine::cluster::store_capabilities::Confirming;
 use sakia_engine::server::{
     BrokerStart, ControllerStart, Ended, Running, StoreFactory, start_broker, start_controller,
 };
-use sakia_engine::settings::{Listener, Role, Settings};
 use sakia_engine::tiered_storage::TierStore;
 use sakia_io::{Threads, with_bulk_threads};
+use sakia_metadata::store_capability::Confirms;
 use sakia_metrics::Registry;
 use sakia_remote::store::open::Opened;
 use tracing::{info, warn};

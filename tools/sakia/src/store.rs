@@ -7,9 +7,10 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use sakia_engine::cluster::store_capabilities::{Confirming, Confirms};
-use sakia_engine::settings::Settings;
+use sakia_config::Settings;
+use sakia_engine::cluster::store_capabilities::Confirming;
 use sakia_io::{ShardSpec, Spawner, Threads, random_u64};
+use sakia_metadata::store_capability::Confirms;
 use sakia_remote::ObjectStore;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::store::open::Opened;

@@ -6,6 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::WalSettings;
 use sakia_io::{Moment, now};
 use sakia_remote::ObjectStore;
 use sakia_remote::store::Purpose;
@@ -14,7 +15,6 @@ use sakia_replication::{Admission, Breaker};
 use tracing::{info, warn};
 
 use super::BucketState;
-use crate::settings::WalSettings;
 
 /// A bucket, its store once for each purpose that requests are counted for.
 pub(crate) struct Bucket {

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use sakia_config::Settings;
 use sakia_io::sync::notify::Wake;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Class, Receiver, Sender, spawn, timeout};
@@ -43,7 +44,6 @@ use super::object_ack::stream::{Gapless, GaplessStream};
 use crate::counters::BrokerCounters;
 use crate::messages::{CombinerMessage, ControlMessage, HistoryOrder, SearchOrder, ShardMessage};
 use crate::placement::MESSAGES_PER_TURN;
-use crate::settings::Settings;
 use bucket::Bucket;
 pub use bucket_state::BucketState;
 pub(crate) use quiet::{Matter, Quiet};

@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::PUTS_IN_FLIGHT_MAX;
 use sakia_io::{Class, Moment, half_by_chance, now, sleep, spawn, timeout};
 use sakia_metadata::image::Run;
 use sakia_protocol::ids::{Offset, PartitionKey, Uuid};
@@ -38,7 +39,6 @@ use crate::remote_wal::object_ack::stream::GaplessStream;
 use crate::remote_wal::recovery::wal_scan::{
     SEARCH_ATTEMPT, SEARCH_GATHER, SEARCH_HEADS_AT_ONCE, SEARCH_RETRY, SEARCH_RETRY_MAX,
 };
-use crate::settings::table::PUTS_IN_FLIGHT_MAX;
 
 /// How long one request to the bucket is tried while a leader that opens its run reads what others left.
 const HISTORY_PATIENCE: Duration = Duration::from_secs(30);

@@ -408,7 +408,7 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::remote_wal::combiner::BucketState;
-    use crate::settings::Settings;
+    use sakia_config::Settings;
 
     /// A range of one record.
     pub(crate) fn range_at(base: Offset) -> ReadyRange {

@@ -4,12 +4,12 @@
 
 use std::fmt::Write as _;
 
+use sakia_config::Role;
 use sakia_controller::Leadership;
 use sakia_metadata::image::Standing;
 use sakia_protocol::ids::BrokerId;
 
 use super::page::{Counts, ObjectPath, PartitionRow, StatusPage};
-use crate::settings::Role;
 
 /// Families that the page repeats from `/metrics`, each by its start: a name, or all names that go on from it.
 const COUNTERS: &[&str] = &[

@@ -1,11 +1,10 @@
 //! What the status page says: a snapshot of the cluster as one process sees it. Pure.
 
+use sakia_config::{Role, Settings};
 use sakia_controller::{Controller, Leadership};
 use sakia_metadata::Image;
 use sakia_metadata::image::{Standing, TopicImage};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch};
-
-use crate::settings::{Role, Settings};
 
 /// Partitions on the page. At the bound the rest is counted, not listed.
 const PARTITIONS_MAX: usize = 2000;

@@ -5,12 +5,12 @@ use std::net::TcpStream;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use sakia_config::Role;
 use sakia_io::sim::World;
 use sakia_io::{ShardSpec, Signal, Spawner, Threads};
 use sakia_metrics::Description;
 
 use super::*;
-use crate::settings::Role;
 
 fn page() -> StatusPage {
     let id = sakia_protocol::ids::BrokerId::new(7);

@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use sakia_config::QuotaSettings;
 use sakia_io::sim::World;
 use sakia_io::{Signal, timeout};
 use sakia_metrics::Registry;
@@ -13,7 +14,6 @@ use sakia_remote::tier::{Part, TierSegment};
 
 use super::*;
 use crate::counters::BrokerCounters;
-use crate::tiered_storage::QuotaSettings;
 
 const RECORDS: &[u8] = b"123456789";
 /// What the definition of CRC-32C gives for them.

@@ -189,7 +189,7 @@ impl Layout {
 
 #[cfg(test)]
 mod tests {
-    use sakia_engine::settings::{Role, Settings};
+    use sakia_config::{Role, Settings};
 
     use super::*;
 

@@ -11,24 +11,23 @@ mod greeting;
 mod layout;
 mod round_trip;
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
-use std::thread;
+use std::sync::mpsc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use clap::Args;
-use sakia_engine::settings::Settings;
+use sakia_config::Settings;
 
 use self::child::Process;
 use self::layout::{Layout, Member, PORT_BASE, PORT_SPAN};
 use crate::client::Client;
 use crate::failure::Failure;
-use crate::output;
-use crate::properties;
-use crate::stop;
+use crate::{output, properties, stop};
 
 /// From the start of the processes to a cluster that answers.
 const READY_WITHIN: Duration = Duration::from_secs(60);

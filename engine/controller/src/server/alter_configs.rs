@@ -1,0 +1,198 @@
+//! IncrementalAlterConfigs: settings of topics that exist.
+//!
+//! What a change makes of a setting is decided in log order, where the command is applied; here it is checked that the topic's
+//! settings as they would be now are ones that a leader can run with. Settings of brokers stand in their files.
+
+use std::collections::BTreeSet;
+
+use super::ApiError;
+use sakia_config::{Kind, Settings, TOPIC, TopicSettings, find};
+use sakia_metadata::image::{ConfigResource, Configs, PartitionImage, WalAck};
+use sakia_metadata::{Event, Image};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::incremental_alter_configs::{
+    AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig, IncrementalAlterConfigsRequest,
+    IncrementalAlterConfigsResponse,
+};
+use tracing::info;
+
+use super::create_topics::{check_confirming, check_in_objects, check_relieved, check_tiered};
+use super::{ControllerApi, invalid_request, named_topic, repeated, unproposed};
+use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
+use crate::limits::CONFIG_ENTRIES_MAX;
+use crate::server::TOPICS_PER_REQUEST_MAX;
+
+/// Kafka's numbers of what settings belong to.
+const RESOURCE_TOPIC: i8 = 2;
+const RESOURCE_BROKER: i8 = 4;
+
+impl ControllerApi {
+    pub(super) async fn alter_configs(&self, body: IncrementalAlterConfigsRequest) -> IncrementalAlterConfigsResponse {
+        let IncrementalAlterConfigsRequest { resources, validate_only } = body;
+        let active = self.activation().await.map_err(|error| unproposed(&error));
+        let too_many = resources.len() > TOPICS_PER_REQUEST_MAX;
+        let twice = repeated(resources.iter().map(name_of));
+        let mut answered = BTreeSet::new();
+        let mut responses = Vec::with_capacity(resources.len());
+        for resource in resources {
+            let name = name_of(&resource);
+            let altered = match &active {
+                Err(refusal) => Err(refusal.clone()),
+                Ok(()) if too_many => Err(invalid_request("too many resources in one request")),
+                Ok(()) if twice.contains(&name) => Err(invalid_request("the resource is named twice")),
+                Ok(()) => self.alter(&resource, validate_only).await,
+            };
+            if answered.insert(name) {
+                responses.push(result(resource, altered));
+            }
+        }
+        IncrementalAlterConfigsResponse { throttle_time_ms: 0, responses }
+    }
+
+    async fn alter(&self, resource: &AlterConfigsResource, validate_only: bool) -> Result<(), ApiError> {
+        let image = self.controller.image();
+        let command = plan(&image, resource)?;
+        let events = self.outcome(&command.clone().into()).map_err(|error| super::refusal(&error))?;
+        check_outcome(&self.settings, &image, &command.resource, &events)?;
+        if validate_only {
+            return Ok(());
+        }
+        let changes = command.changes.len();
+        self.propose(command).await?;
+        info!(topic = resource.resource_name, changes, "settings changed");
+        Ok(())
+    }
+}
+
+fn name_of(resource: &AlterConfigsResource) -> (i8, String) {
+    (resource.resource_type, resource.resource_name.clone())
+}
+
+fn invalid_config(why: impl Into<String>) -> ApiError {
+    ApiError::with_message(ErrorCode::InvalidConfig, why)
+}
+
+/// What is asked for. Pure.
+fn plan(image: &Image, resource: &AlterConfigsResource) -> Result<SetConfigs, ApiError> {
+    let name = &resource.resource_name;
+    match resource.resource_type {
+        RESOURCE_TOPIC => {}
+        RESOURCE_BROKER => {
+            return Err(invalid_request("settings of brokers are changed in their files and read at their start"));
+        }
+        other => return Err(invalid_request(&format!("resource type {other} has no settings here"))),
+    }
+    let topic = named_topic(image, name)?;
+    if resource.configs.len() > CONFIG_ENTRIES_MAX {
+        return Err(invalid_request("too many settings in one request"));
+    }
+    let changes = resource.configs.iter().map(change).collect::<Result<_, _>>()?;
+    Ok(SetConfigs { resource: ConfigResource::Topic(topic.id), changes })
+}
+
+fn change(config: &AlterableConfig) -> Result<ConfigChange, ApiError> {
+    let name = config.name.clone();
+    let operation = match config.config_operation {
+        0 => ConfigOperation::Set,
+        1 => ConfigOperation::Delete,
+        2 => ConfigOperation::Append,
+        3 => ConfigOperation::Subtract,
+        other => return Err(invalid_request(&format!("{name}: {other} is no operation on a setting"))),
+    };
+    let is_list = find(TOPIC, &name).is_some_and(|row| matches!(row.kind, Kind::List));
+    if matches!(operation, ConfigOperation::Append | ConfigOperation::Subtract) && !is_list {
+        return Err(invalid_config(format!("{name} is not a list: set it, or delete it")));
+    }
+    let value = match (&config.value, operation) {
+        (_, ConfigOperation::Delete) => String::new(),
+        (Some(value), _) => value.clone(),
+        (None, _) => return Err(invalid_request(&format!("{name} has no value"))),
+    };
+    Ok(ConfigChange { name, operation, value })
+}
+
+/// Whether a leader can run with what would stand then. Names that are not known may be deleted only. Pure.
+fn check_outcome(
+    defaults: &Settings,
+    image: &Image,
+    resource: &ConfigResource,
+    events: &[Event],
+) -> Result<(), ApiError> {
+    let ConfigResource::Topic(id) = resource else { return Ok(()) };
+    let mut next = image.topic(id).map_or_else(Configs::new, |topic| topic.configs.clone());
+    for event in events {
+        if let Event::ConfigsSet(set) = event {
+            set.change(&mut next);
+        }
+    }
+    TopicSettings::check_together(&next).map_err(invalid_config)?;
+    let settings = defaults.topic_defaults.with(&next).map_err(|error| invalid_config(error.to_string()))?;
+    if let Some(topic) = image.topic(id).filter(|topic| settings.tier && !topic.is_tiered()) {
+        check_tiered(&topic.name).map_err(invalid_config)?;
+    }
+    if let Some(topic) = image.topic(id).filter(|topic| topic.is_tiered() && !settings.tier) {
+        if !settings.tier_is_left_empty {
+            let why = "remote.storage.enable=false deletes what is in the slow store: set remote.log.delete.on.disable=true as well";
+            return Err(invalid_config(why));
+        }
+        let confirms = |partition: &PartitionImage| partition.wal_ack == WalAck::Object;
+        if settings.wal_ack == WalAck::Object || topic.partitions.iter().any(confirms) {
+            let why = "the bucket confirms this topic, and keeps no more than the slow store lacks: set remote.wal.ack=replica first, and wait until it is in effect (leaders log `acks=all waits for replicas`)";
+            return Err(invalid_config(why));
+        }
+    }
+    match image.topic(id).filter(|topic| settings.wal_ack == WalAck::Object && topic.wal_ack() == WalAck::Replica) {
+        Some(topic) => {
+            check_in_objects(&topic.name).map_err(invalid_config)?;
+            let assignments = topic.partitions.iter().map(|partition| &partition.replicas);
+            check_confirming(image, assignments).map_err(invalid_config)?;
+            check_relieved(&settings, &defaults.wal).map_err(invalid_config)
+        }
+        None => Ok(()),
+    }
+}
+
+fn result(resource: AlterConfigsResource, altered: Result<(), ApiError>) -> AlterConfigsResourceResponse {
+    let (error_code, error_message) = match altered {
+        Ok(()) => (ErrorCode::None, None),
+        Err(ApiError { code, message, .. }) => (code, message),
+    };
+    AlterConfigsResourceResponse {
+        error_code: error_code.code(),
+        error_message,
+        resource_type: resource.resource_type,
+        resource_name: resource.resource_name,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(name: &str, config_operation: i8, value: Option<&str>) -> AlterableConfig {
+        AlterableConfig { name: name.to_owned(), config_operation, value: value.map(str::to_owned) }
+    }
+
+    #[test]
+    fn operations_are_what_the_wire_says_and_lists_alone_grow_and_shrink() {
+        let code = |config: AlterableConfig| change(&config).map_or_else(|refusal| refusal.code, |_| ErrorCode::None);
+        assert_eq!(code(config("retention.ms", 0, Some("1"))), ErrorCode::None);
+        assert_eq!(code(config("retention.ms", 1, None)), ErrorCode::None);
+        assert_eq!(code(config("retention.ms", 0, None)), ErrorCode::InvalidRequest);
+        assert_eq!(code(config("retention.ms", 2, Some("1"))), ErrorCode::InvalidConfig);
+        assert_eq!(code(config("retention.ms", 9, Some("1"))), ErrorCode::InvalidRequest);
+    }
+
+    #[test]
+    fn only_topics_that_exist_are_changed_here() {
+        let resource = |resource_type, name: &str| AlterConfigsResource {
+            resource_type,
+            resource_name: name.to_owned(),
+            configs: vec![config("retention.ms", 0, Some("1"))],
+        };
+        let code = |resource| plan(&Image::default(), &resource).map_or_else(|r| r.code, |_| ErrorCode::None);
+        assert_eq!(code(resource(RESOURCE_TOPIC, "orders")), ErrorCode::UnknownTopicOrPartition);
+        assert_eq!(code(resource(RESOURCE_BROKER, "1")), ErrorCode::InvalidRequest);
+        assert_eq!(code(resource(77, "x")), ErrorCode::InvalidRequest);
+    }
+}

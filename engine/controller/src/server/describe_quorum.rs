@@ -1,0 +1,79 @@
+//! DescribeQuorum: who leads the cluster's metadata, and how far the others are. `kafka-metadata-quorum` shows it.
+
+use sakia_io::wall_clock_ms;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::{BrokerId, MetadataIndex, Uuid};
+use sakia_protocol::messages::describe_quorum::{
+    DescribeQuorumRequest, DescribeQuorumResponse, Listener, Node, PartitionData, PartitionResult, ReplicaState,
+    TopicData, TopicResult,
+};
+
+use super::ControllerApi;
+
+/// Kafka's name for the metadata log; it has partition 0 only.
+const METADATA_TOPIC: &str = "__cluster_metadata";
+
+const UNKNOWN: i64 = -1;
+
+impl ControllerApi {
+    pub(super) async fn describe_quorum(&self, body: DescribeQuorumRequest) -> DescribeQuorumResponse {
+        if let Err(error) = self.activation().await {
+            let (error_code, error_message) = (error.code(), Some(error.to_string()));
+            return DescribeQuorumResponse { error_code, error_message, ..DescribeQuorumResponse::default() };
+        }
+        let is_known = is_metadata_log(&body.topics);
+        let topics = body.topics.into_iter().map(|topic| {
+            let partitions = topic.partitions.iter().map(|row| match is_known {
+                true => self.quorum(),
+                false => PartitionResult {
+                    partition_index: row.partition_index,
+                    error_code: ErrorCode::UnknownTopicOrPartition.code(),
+                    ..PartitionResult::default()
+                },
+            });
+            TopicResult { partitions: partitions.collect(), topic_name: topic.topic_name }
+        });
+        DescribeQuorumResponse { topics: topics.collect(), nodes: self.nodes(), ..DescribeQuorumResponse::default() }
+    }
+
+    fn quorum(&self) -> PartitionResult {
+        let leadership = self.controller.leadership();
+        let committed = self.controller.commit_index();
+        let state = |(node, last): (BrokerId, Option<MetadataIndex>)| ReplicaState {
+            replica_id: node.get(),
+            replica_directory_id: Uuid::ZERO,
+            log_end_offset: last.map_or(UNKNOWN, behind),
+            last_fetch_timestamp: UNKNOWN,
+            last_caught_up_timestamp: if last >= Some(committed) { wall_clock_ms() } else { UNKNOWN },
+        };
+        PartitionResult {
+            leader_id: BrokerId::to_wire(leadership.leader),
+            leader_epoch: i32::try_from(leadership.term).unwrap_or(i32::MAX),
+            high_watermark: behind(committed),
+            current_voters: self.controller.voters().into_iter().map(state).collect(),
+            observers: self.controller.followers().into_iter().map(state).collect(),
+            ..PartitionResult::default()
+        }
+    }
+
+    fn nodes(&self) -> Vec<Node> {
+        let name =
+            self.settings.controller_listeners.first().map_or_else(String::new, |listener| listener.name.clone());
+        let node = |voter: &sakia_config::Voter| Node {
+            node_id: voter.id.get(),
+            listeners: vec![Listener { name: name.clone(), host: voter.host.clone(), port: voter.port }],
+        };
+        self.settings.voters.iter().map(node).collect()
+    }
+}
+
+/// Whether a request names the metadata log, once and nothing else, as Kafka wants it: each answer lists every broker.
+fn is_metadata_log(topics: &[TopicData]) -> bool {
+    let [topic] = topics else { return false };
+    topic.topic_name == METADATA_TOPIC && topic.partitions == [PartitionData { partition_index: 0 }]
+}
+
+/// Kafka's ends lie behind the last entry.
+fn behind(index: MetadataIndex) -> i64 {
+    index.get() + 1
+}

@@ -1,0 +1,83 @@
+//! Accepts connections, enforces the connection limit and serves each connection in its own task.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use sakia_io::{Class, Listener, Stream, sleep, spawn};
+use tracing::warn;
+
+use crate::connection::{ConnectionLimits, Dispatch, LineLimit, serve};
+use crate::metrics::SocketCounters;
+
+/// The delay after a failed accept, which keeps a persistent error from occupying the shard.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
+
+/// The limits and the process-wide state of an [`Acceptor`].
+pub struct AcceptorConfig {
+    /// The limits of each connection.
+    pub limits: ConnectionLimits,
+    /// New connections are closed while `open_connections` is at this limit.
+    pub max_connections: usize,
+    /// The number of open connections on all shards.
+    pub open_connections: Arc<AtomicUsize>,
+    /// The ID of the next connection on any shard. A later connection always has a greater ID.
+    pub next_connection_id: Arc<AtomicU64>,
+    /// The connection metrics, if the process exports them.
+    pub metrics: Option<SocketCounters>,
+}
+
+/// Serves the listeners of one shard with one request handler.
+pub struct Acceptor<H> {
+    handler: Rc<H>,
+    config: AcceptorConfig,
+    close_log: Rc<LineLimit>,
+}
+
+impl<H: Dispatch> Acceptor<H> {
+    /// Creates an acceptor. Spawn [`Self::run`] for each listener.
+    #[must_use]
+    pub fn new(handler: Rc<H>, config: AcceptorConfig) -> Rc<Self> {
+        Rc::new(Self { handler, config, close_log: Rc::default() })
+    }
+
+    /// Accepts connections until the future is dropped. Dropping it does not close the connections that are open.
+    pub async fn run(self: Rc<Self>, listener: Listener) {
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => self.admit(stream),
+                Err(error) => {
+                    warn!(address = %listener.local_addr(), %error, "failed to accept a connection");
+                    sleep(ACCEPT_BACKOFF).await;
+                }
+            }
+        }
+    }
+
+    /// Spawns a task for the connection, or closes it if the connection limit is reached.
+    fn admit(self: &Rc<Self>, stream: Stream) {
+        let config = &self.config;
+        if config.open_connections.fetch_add(1, Ordering::Relaxed) >= config.max_connections {
+            config.open_connections.fetch_sub(1, Ordering::Relaxed);
+            self.close_log.warn(stream.peer(), "max.connections is reached");
+            return;
+        }
+        if let Some(metrics) = &config.metrics {
+            metrics.open.add(1);
+            metrics.opened.increment();
+        }
+        let connection_id = config.next_connection_id.fetch_add(1, Ordering::Relaxed);
+        let acceptor = self.clone();
+        spawn(Class::Foreground, async move {
+            let Self { handler, config, close_log } = &*acceptor;
+            serve(stream, connection_id, handler.clone(), config.limits, close_log.clone()).await;
+            config.open_connections.fetch_sub(1, Ordering::Relaxed);
+            if let Some(metrics) = &config.metrics {
+                metrics.open.add(-1);
+                metrics.closed.increment();
+            }
+        })
+        .detach();
+    }
+}

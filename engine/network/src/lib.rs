@@ -1,0 +1,14 @@
+//! The network layer that brokers and controllers share.
+//!
+//! An [`acceptor`] accepts connections and enforces the connection limit. Each [`connection`] splits its byte stream
+//! into requests, passes them to a request handler and sends the responses in request order. Responses that were read
+//! from tiered storage are paced by the [`remote_read_throttle`]. [`peer`] is the client that sends requests to other
+//! brokers and controllers.
+//!
+//! This crate understands frames and request headers. It knows nothing about partitions or replication.
+
+pub mod acceptor;
+pub mod connection;
+pub mod metrics;
+pub mod peer;
+pub mod remote_read_throttle;
