@@ -23,7 +23,7 @@ use sakia_replication::{FetchedSlice, GetFailure, IndexedSlice, Offer};
 use tracing::{debug, error, info, warn};
 
 use super::{Partition, Role};
-use crate::messages::{Announced, Announcement, FetcherMessage, Followed, Replicated, ReplicatedBytes};
+use crate::messages::{FetcherMessage, Followed, Replicated, ReplicatedBytes};
 use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::reader::Beginning;
 
@@ -439,7 +439,7 @@ impl Partition {
         let end = self.log.appended();
         if !is_planted(Planted::IndexNotCut) {
             let gone = shard.index.borrow_mut().cut_end(self.key, end);
-            self.tell_gone(shard, gone);
+            shard.wal_hooks.slices_discarded(gone);
         }
         if generation != self.generation.get() {
             return;
@@ -468,20 +468,6 @@ impl Partition {
             unindexed.remove(0);
         }
         unindexed.push(IndexedSlice::new(object, header));
-    }
-
-    /// Slices outside the lineage of this log are garbage; the metadata topic says so (R24).
-    pub(crate) fn tell_gone(&self, shard: &Rc<ReplicaManager>, slices: Vec<IndexedSlice>) {
-        let gone = slices.into_iter().map(|IndexedSlice { object, end, .. }| Announcement {
-            bucket: object.bucket,
-            broker_epoch: object.broker_epoch,
-            sequence: object.sequence,
-            what: Announced::SliceGone(end),
-        });
-        let gone: Vec<Announcement> = gone.collect();
-        if !gone.is_empty() {
-            shard.announce(gone);
-        }
     }
 
     fn index_references(&self, shard: &ReplicaManager) {

@@ -343,7 +343,9 @@ impl Partition {
             debug!(topic = %self.topic, partition = %self.key.partition, %follower, "record bytes end");
         }
         self.leave_out_late_bucket(shard);
-        self.bring_back_older(shard);
+        if self.log.expects_older() && self.is_leader() {
+            shard.wal_hooks.start_backfill(self);
+        }
         let mut role = self.role.borrow_mut();
         let Role::Leader(leader) = &mut *role else { return };
         let now = clock();

@@ -9,16 +9,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_controller::command::NewRun;
 use sakia_io::{Class, sleep, spawn, timeout};
-use sakia_metadata::image::{PartitionImage, Run};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 use tracing::info;
 
 use super::{Partition, Role};
-use crate::messages::{Refusal, RunPlace};
-use crate::remote_wal::object_ack::recovery::ask_for_run;
+use crate::messages::Refusal;
 use crate::replica_manager::ReplicaManager;
 
 /// Between looks at the starts of followers.
@@ -51,7 +48,7 @@ impl Partition {
             return Err(Refusal::code(ErrorCode::KafkaStorageError));
         }
         let reached = async {
-            self.tell_start(&shard).await?;
+            shard.wal_hooks.commit_log_start(&self).await.map_err(Refusal::code)?;
             loop {
                 let start = match &*self.role.borrow() {
                     Role::Leader(leader) => leader.low_watermark(self.log.start()),
@@ -64,39 +61,6 @@ impl Partition {
             }
         };
         timeout(limit, reached).await.unwrap_or_else(|_| Err(Refusal::code(ErrorCode::RequestTimedOut)))
-    }
-
-    /// Objects hold what was deleted until they are deleted themselves, and may be all that is left of a log: the metadata says where it
-    /// starts. Rule: R17.
-    pub(crate) async fn tell_start(&self, shard: &ReplicaManager) -> Result<(), Refusal> {
-        // A run that is not seen yet may have been asked for with an earlier start.
-        while self.awaits_run.get() {
-            sleep(LOOK).await;
-        }
-        let (log_start, elsewhere) = (self.log.start(), self.wal_retained_from(shard));
-        let record = shard.with_image(|image| image.partition(&self.key).cloned());
-        let record = record.filter(|record| self.leads_in(record.leader_epoch));
-        let record = record.ok_or_else(|| Refusal::code(ErrorCode::NotLeaderOrFollower))?;
-        let is_news = record.log_start < log_start || has_passed(&record, elsewhere);
-        let Some(&Run { bucket, broker_epoch, incarnation, first_object, leader_epoch, start, .. }) =
-            record.open_run().filter(|_| is_news)
-        else {
-            return Ok(());
-        };
-        let place = RunPlace { bucket, broker_epoch, incarnation, first_object };
-        let run = NewRun { key: self.key, leader_epoch, first_object, start, log_start, elsewhere };
-        match ask_for_run(shard, place, run).await {
-            ErrorCode::None => Ok(()),
-            // Nobody knows whether it lasts: the client asks again.
-            _ => Err(Refusal::code(ErrorCode::RequestTimedOut)),
-        }
-    }
-
-    /// Whether the metadata still has runs of which this leader needs nothing. Until it forgets them their objects stay (R22).
-    pub(crate) fn has_runs_to_forget(&self, shard: &ReplicaManager) -> bool {
-        let elsewhere = self.wal_retained_from(shard);
-        self.is_leader()
-            && shard.with_image(|image| image.partition(&self.key).is_some_and(|record| has_passed(record, elsewhere)))
     }
 
     /// A follower's log starts where its leader's does, as far as it is committed here.
@@ -139,9 +103,4 @@ impl Partition {
     pub(crate) fn told_start(&self) -> Offset {
         self.kept_start.get().unwrap_or_else(|| self.log.start())
     }
-}
-
-/// Whether the run after the first one begins where the bucket is not asked for any more.
-fn has_passed(record: &PartitionImage, elsewhere: Offset) -> bool {
-    record.runs.get(1).is_some_and(|next| next.start <= elsewhere)
 }

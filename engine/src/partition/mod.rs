@@ -14,8 +14,11 @@ pub mod last_stable_offset;
 pub mod leader;
 pub mod leadership_transfer;
 pub mod log_start;
+pub mod object_ack;
 pub mod read;
 pub mod read_replica;
+pub mod recovery;
+pub mod wal_hooks;
 
 use fallback_log::ByteLines;
 pub(crate) use leader::{Appending, ReplicaRow};
@@ -41,7 +44,6 @@ use crate::replica_manager::{ReplicaManager, WAL_METADATA_TOPIC};
 use crate::tiered_storage::TierIndex;
 use crate::tiered_storage::metrics::TierFigures;
 use sakia_config::TopicSettings;
-use sakia_io::log_rate_limiter::Told;
 use sakia_io::sync::notify::Wake;
 use sakia_log::{Anew, Log};
 use sakia_replication::copies::{Copies, OwnCopy};
@@ -69,18 +71,8 @@ pub struct Partition {
     pub(crate) role: RefCell<Role>,
     pub(crate) upload: RefCell<Option<UploadProgress>>,
     /// Where objects are asked before acks=all is answered, and this broker leads: how far the bucket is.
-    pub(crate) run: Cell<Option<crate::remote_wal::object_ack::leader::InRun>>,
-    pub(crate) told_state: RefCell<crate::remote_wal::object_ack::leader::ToldState>,
-    /// Records that the disk of a leader lacks are on their way back.
-    pub(crate) older: RefCell<Option<crate::remote_wal::object_ack::backfill::OlderRecords>>,
-    /// A run is being opened in the midst of a leadership.
-    pub(crate) opens_run: Cell<bool>,
-    /// A run was asked for, and whoever asked has not seen it yet.
-    pub(crate) awaits_run: Cell<bool>,
-    /// What the bucket lacks is being read from the disk.
-    pub(crate) reads_run: Cell<bool>,
-    /// Lines about what the disk does not give of that.
-    pub(crate) unread: Told,
+    pub(crate) run: Cell<Option<object_ack::InRun>>,
+    pub(crate) told_state: RefCell<object_ack::ToldState>,
     /// Followers that get record bytes at present although references are the rule.
     pub(crate) takes_bytes: RefCell<BTreeSet<BrokerId>>,
     pub(crate) byte_lines: RefCell<ByteLines>,
@@ -106,8 +98,8 @@ pub struct Partition {
     /// A truncation is under way: no role begins, nothing is appended.
     pub(crate) is_cutting: Cell<bool>,
     pub(crate) cut_over: Wake,
-    /// What was taken from the bucket after an unclean election.
-    pub(crate) extension: Cell<crate::remote_wal::unclean_recovery::Extension>,
+    /// Whether the log is being recovered from the remote WAL. No role begins meanwhile.
+    pub(crate) is_recovering: Cell<bool>,
     /// The writer has ended: nothing more will be stored.
     pub(crate) has_ended: Cell<bool>,
     /// What of it is in the slow store.
@@ -144,11 +136,6 @@ impl Partition {
             upload: RefCell::new(None),
             run: Cell::default(),
             told_state: RefCell::default(),
-            older: RefCell::default(),
-            opens_run: Cell::default(),
-            awaits_run: Cell::default(),
-            reads_run: Cell::default(),
-            unread: Told::default(),
             takes_bytes: RefCell::default(),
             byte_lines: RefCell::default(),
             waiters: RefCell::default(),
@@ -165,7 +152,7 @@ impl Partition {
             stalled: RefCell::new(None),
             is_cutting: Cell::new(false),
             cut_over: Wake::default(),
-            extension: Cell::default(),
+            is_recovering: Cell::default(),
             has_ended: Cell::new(false),
             tier: RefCell::default(),
             is_tiering: Cell::default(),
@@ -321,7 +308,7 @@ impl Partition {
         }
         self.leave_role(shard);
         let behind_end = |slice: &IndexedSlice| slice.next > self.log.appended();
-        self.tell_gone(shard, self.unindexed.take().into_iter().filter(behind_end).collect());
+        shard.wal_hooks.slices_discarded(self.unindexed.take().into_iter().filter(behind_end).collect());
         let generation = self.begin_generation(shard);
         self.log.begin_epoch(record.leader_epoch);
         let stored = self.log.stored();

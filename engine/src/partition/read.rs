@@ -74,7 +74,7 @@ impl Partition {
             true => {
                 let wanted = Wanted { from: asked, below, bytes_max, at_least_one };
                 if self.log.lacks_older() {
-                    return self.read_older(shard, read.row, wanted);
+                    return shard.wal_hooks.read_backfill(self, read.row, wanted);
                 }
                 match self.read_tier(shard, read.row, consumer, wanted) {
                     FromTier::Row(row) => return *row,

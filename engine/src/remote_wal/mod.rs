@@ -7,4 +7,9 @@ pub mod gc;
 pub mod metadata_topic;
 pub mod object_ack;
 pub mod recovery;
-pub mod unclean_recovery;
+mod service;
+mod slice_reader;
+mod tiered_view;
+mod unclean_recovery;
+
+pub use service::RemoteWal;

@@ -189,6 +189,7 @@ impl ReplicaManager {
         self.delete_folder(&folder).await?;
         // Until here the folder is in use (`release`).
         self.partitions.borrow_mut().remove(&key);
+        self.wal_hooks.partition_removed(&key);
         self.hide(&partition);
         self.folder.deleted.fetch_add(1, Ordering::AcqRel);
         Ok(())

@@ -99,27 +99,10 @@ impl ReplicaManager {
                     Err(error) => self.folder_failed(partition.key(), &error),
                 }
             }
-            if retention && !self.forgets_runs.replace(true) {
-                spawn(Class::Background, self.clone().forget_runs()).detach();
+            if retention {
+                self.wal_hooks.retention_applied();
             }
         }
-    }
-
-    /// Has the metadata forget past leaderships whose records lie elsewhere, or are deleted. What fails is tried again by the next retention.
-    async fn forget_runs(self: Rc<Self>) {
-        let passed: Vec<_> =
-            self.every_partition().into_iter().filter(|partition| partition.has_runs_to_forget(&self)).collect();
-        if !passed.is_empty() && self.write_checkpoint().await {
-            // Together, as a broker that died left many: one entry holds them all.
-            let tell = |partition: Rc<Partition>| {
-                let shard = self.clone();
-                spawn(Class::Background, async move { partition.tell_start(&shard).await })
-            };
-            for told in passed.into_iter().map(tell).collect::<Vec<_>>() {
-                let _ = told.await;
-            }
-        }
-        self.forgets_runs.set(false);
     }
 
     /// There is no memory for a batch: logs that rest give theirs back now. Whether one did, so that it is worth trying again.

@@ -44,11 +44,11 @@ use crate::replica_manager::outbox::Outbox;
 pub use crate::coordinators::Coordination;
 pub(crate) use crate::coordinators::OFFSETS_TOPIC;
 pub use crate::partition::Partition;
-pub(crate) use crate::remote_wal::metadata_topic::writer::WAL_METADATA_TOPIC;
 pub use crate::server::shard::{ShardStart, run};
 pub use crate::tiered_storage::metadata_topic::ShardTier;
 pub use log_dir::FolderState;
 pub use maintenance::Lending;
+pub(crate) use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 
 /// One owner shard.
 pub struct ReplicaManager {
@@ -80,10 +80,8 @@ pub struct ReplicaManager {
     pub cold_reads: Rc<Room>,
     /// Of new records, before answers from the slow store.
     pub right_of_way: Rc<RightOfWay>,
-    /// Slices that are read from the bucket to continue logs.
-    pub slice_reads: Rc<Room>,
-    /// Logs that get back what their leaders began without.
-    pub older_logs: Rc<Room>,
+    /// How partitions reach the remote WAL service.
+    pub(crate) wal_hooks: crate::partition::wal_hooks::WalHooks,
     /// Requests whose checks took long rest one after another.
     pub long_checks: Rc<Room>,
     /// Raised when the log folder failed (R6): the process stops.
@@ -109,8 +107,6 @@ pub struct ReplicaManager {
     pub(crate) generation: Cell<u64>,
     /// When logs last gave memory back because there was none.
     pub(crate) tails_freed_at: Cell<Option<Moment>>,
-    /// Past leaderships are being forgotten: the next retention does not begin that once more.
-    pub(crate) forgets_runs: Cell<bool>,
     /// Hand-overs under way: producers are sent to whoever leads next. That before a stop never ends.
     pub(crate) handing_over: Cell<u32>,
     /// When it was last shown how much of its time this shard waits, and how long it had by then.

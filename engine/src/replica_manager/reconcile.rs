@@ -22,7 +22,7 @@ use sakia_metadata::{Event, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, PartitionKey};
 use tracing::error;
 
-use super::{Partition, ReplicaManager};
+use super::ReplicaManager;
 use crate::messages::ControlMessage;
 use crate::partition::read_replica::is_copied;
 
@@ -354,17 +354,12 @@ impl ReplicaManager {
                 let partition = self.open(key).await?;
                 let Some(partition) = partition else { return Ok(()) };
                 partition.cut_ended().await;
-                if partition.is_extending() {
+                if partition.is_recovering() {
                     return Ok(());
                 }
-                if partition.must_extend(self, &record) {
+                if self.wal_hooks.needs_recovery(&partition, &record) {
                     self.coordination.resign(self, key);
-                    partition.extend(self, record);
-                    return Ok(());
-                }
-                if Partition::must_open(&record) {
-                    self.coordination.resign(self, key);
-                    partition.open_run(self, record);
+                    self.wal_hooks.start_recovery(&partition, record);
                     return Ok(());
                 }
                 partition.lead(self, &record, my_epoch);
@@ -376,7 +371,7 @@ impl ReplicaManager {
                 let Some(partition) = partition else { return Ok(()) };
                 self.coordination.resign(self, key);
                 partition.cut_ended().await;
-                if !partition.is_extending() {
+                if !partition.is_recovering() {
                     partition.follow(self, &record, leader);
                 }
                 Ok(())

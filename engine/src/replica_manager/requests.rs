@@ -18,6 +18,8 @@ use crate::messages::{
     Reader, Refusal, ReplicaReader, ShardMessage, SliceReference, Waiting,
 };
 use crate::partition::{Appending, Partition, ReplicaRow, read_error};
+use crate::remote_wal::gc::shard_queries;
+use crate::remote_wal::metadata_topic::writer;
 use crate::server::shard::Ending;
 
 /// A batch that was appended, or why it was not.
@@ -52,8 +54,8 @@ impl ReplicaManager {
                     }
                 }
             }
-            ShardMessage::Announce(objects) => self.announce(objects),
-            ShardMessage::WriteAnnouncements { key, objects } => self.write_announcements(key, &objects),
+            ShardMessage::Announce(objects) => writer::submit(self, objects),
+            ShardMessage::WriteAnnouncements { key, objects } => writer::append(self, key, &objects),
             ShardMessage::Returned(ranges) => {
                 for range in ranges {
                     if let Some(partition) = self.partition(&range.key) {
@@ -61,11 +63,15 @@ impl ReplicaManager {
                     }
                 }
             }
-            ShardMessage::AreFree { slices, reply } => drop(reply.send(self.are_free(&slices))),
-            ShardMessage::IsOver { stream, reply } => drop(reply.send(self.is_over(stream))),
-            ShardMessage::Incarnations { reply } => drop(reply.send(self.incarnations_of_runs())),
-            ShardMessage::LogStates { reply } => drop(reply.send(self.log_states())),
-            ShardMessage::Deleted { partitions, reply } => drop(reply.send(self.deleted(partitions))),
+            ShardMessage::AreFree { slices, reply } => drop(reply.send(shard_queries::are_deletable(self, &slices))),
+            ShardMessage::IsOver { stream, reply } => {
+                drop(reply.send(shard_queries::is_stream_superseded(self, stream)))
+            }
+            ShardMessage::Incarnations { reply } => drop(reply.send(shard_queries::referenced_incarnations(self))),
+            ShardMessage::LogStates { reply } => drop(reply.send(shard_queries::checkpoint_log_states(self))),
+            ShardMessage::Deleted { partitions, reply } => {
+                drop(reply.send(shard_queries::deleted_partitions(self, partitions)))
+            }
             ShardMessage::Replicated(rows) => {
                 for row in rows {
                     if let Some(partition) = self.partition(&row.key) {

@@ -24,10 +24,10 @@ use crate::api::fetch::{CONSUMER_ANSWER_BYTES, CONSUMER_ANSWER_BYTES_PER_SHARD_M
 use crate::counters::BrokerCounters;
 use crate::messages::{Addresses, ShardCheckpoint, ShardMessage};
 use crate::partition::read::COLD_READS_MAX;
+use crate::partition::wal_hooks::WalHooks;
 use crate::placement::{MESSAGES_PER_TURN, Placement, ShardId};
+use crate::remote_wal::RemoteWal;
 use crate::remote_wal::combiner::BucketState;
-use crate::remote_wal::object_ack::backfill::OLDER_LOGS_MAX;
-use crate::remote_wal::unclean_recovery::SLICES_READ_MAX;
 use crate::replica_fetcher::Fetchers;
 use crate::replica_manager::outbox::Outbox;
 use crate::replica_manager::producer_order::InTurn;
@@ -84,8 +84,7 @@ pub async fn run(start: ShardStart) {
         answer_room: Room::new((CONSUMER_ANSWER_BYTES / shards).max(CONSUMER_ANSWER_BYTES_PER_SHARD_MIN)),
         cold_reads: Room::new(COLD_READS_MAX),
         right_of_way: Rc::default(),
-        slice_reads: Room::new(SLICES_READ_MAX),
-        older_logs: Room::new(OLDER_LOGS_MAX),
+        wal_hooks: WalHooks::default(),
         long_checks: Room::new(1),
         proposals: crate::replica_manager::isr_proposals::Proposals::default(),
         failure,
@@ -103,12 +102,12 @@ pub async fn run(start: ShardStart) {
         pending: crate::replica_manager::reconcile::Pending::default(),
         generation: Cell::new(0),
         tails_freed_at: Cell::default(),
-        forgets_runs: Cell::default(),
         handing_over: Cell::new(0),
         shown_idle: Cell::new((now(), idle_time())),
         stopping: Cell::new(false),
         settings,
     });
+    let _remote_wal = RemoteWal::new(shard.clone());
     let reconciling = spawn(Class::Foreground, shard.clone().reconcile(applied));
     begin_tasks(&shard);
     let settings = &shard.settings;

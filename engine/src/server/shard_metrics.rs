@@ -43,7 +43,7 @@ impl ReplicaManager {
         shown.under_replicated.with(&[&shard]).set(count(&|partition| partition.is_under_replicated()));
         shown.under_min_isr.with(&[&shard]).set(count(&|partition| partition.spare_replicas().is_some_and(|n| n < 0)));
         shown.at_min_isr.with(&[&shard]).set(count(&|partition| partition.spare_replicas() == Some(0)));
-        let unavailable = count(&|partition| partition.log().is_offline() || partition.is_extending());
+        let unavailable = count(&|partition| partition.log().is_offline() || partition.is_recovering());
         let unopened = self.pending.count_failed(|key| !partitions.contains_key(key));
         shown.offline.with(&[&shard]).set(unavailable + number(unopened));
     }

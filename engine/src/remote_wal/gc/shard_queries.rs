@@ -1,7 +1,9 @@
-//! What the combiner asks before it deletes objects that alone may hold what was acknowledged (R22), and before it writes down how logs stand.
+//! Answers the queries that the combiner thread sends to a shard before it deletes objects of a sequenced WAL stream
+//! (R22) and before it writes a WAL checkpoint (R21).
 //!
-//! Invariant: a slice is free only if retention has taken it, the slow store holds it, or its topic is gone. What this image does not know
-//! is gone only if the image is not older than what the object's writer knew.
+//! Such objects may be the only copy of acknowledged records. A slice is deletable only if retention has removed its
+//! records, tiered storage holds them, or its topic is deleted. A partition that is absent from the metadata image
+//! counts as deleted only if the image is at least as recent as the one that the object's writer had.
 
 use std::collections::BTreeSet;
 
@@ -14,56 +16,54 @@ use sakia_remote::key::StreamId;
 use crate::messages::{StoredSlices, ToldLogs};
 use crate::replica_manager::ReplicaManager;
 
-impl ReplicaManager {
-    /// Whether nobody asks for these slices any more.
-    pub(crate) fn are_free(&self, slices: &StoredSlices) -> bool {
-        slices.ends.iter().all(|(key, end)| {
-            // Whether this broker is a replica, where the metadata still has a run of the partition in this stream.
-            let replica_of_run = |image: &Image| {
-                let record = image.partition(key)?;
-                let has_run = record.runs.iter().any(|run| is_in(run, slices.stream));
-                has_run.then(|| record.replicas.contains(&self.settings.node_id))
-            };
-            match self.with_image(replica_of_run) {
-                None if is_planted(Planted::UnknownTopicFreed) => true,
-                // Its topic is gone; or the leader needs nothing more of this run, and had it forgotten. An older image knows neither.
-                None => self.with_image(|image| image.index >= slices.metadata_index),
-                Some(_) if is_planted(Planted::NeededDeleted) => true,
-                // A copy of a read replica may start later than the log does.
-                Some(is_replica) => {
-                    is_replica && self.partition(key).is_some_and(|partition| partition.wal_retained_from(self) >= *end)
-                }
-            }
-        })
-    }
-
-    /// See `ShardMessage::LogStates`.
-    pub(crate) fn log_states(&self) -> ToldLogs {
-        let alone = self.every_partition().into_iter().filter(|partition| partition.is_in_bucket_alone());
-        alone.map(|partition| (partition.key(), partition.state_in_bucket())).collect()
-    }
-
-    /// See `ShardMessage::Deleted`.
-    pub(crate) fn deleted(&self, mut partitions: Vec<PartitionKey>) -> Vec<PartitionKey> {
-        self.with_image(|image| partitions.retain(|key| image.partition(key).is_none()));
-        partitions
-    }
-
-    /// In whose names the runs of all partitions lie.
-    pub(crate) fn incarnations_of_runs(&self) -> BTreeSet<Uuid> {
-        let of_runs = |image: &Image| {
-            image.partitions().flat_map(|(_, record)| record.runs.iter().map(|run| run.incarnation)).collect()
+/// Returns whether none of the slices is needed any more.
+pub(crate) fn are_deletable(replicas: &ReplicaManager, slices: &StoredSlices) -> bool {
+    slices.ends.iter().all(|(key, end)| {
+        // `None` if the partition has no WAL epoch in this stream. Otherwise, whether this broker is a replica.
+        let is_replica = |image: &Image| {
+            let record = image.partition(key)?;
+            let has_epoch = record.runs.iter().any(|epoch| is_in_stream(epoch, slices.stream));
+            has_epoch.then(|| record.replicas.contains(&replicas.settings.node_id))
         };
-        self.with_image(of_runs)
-    }
-
-    /// Whether every run in a stream was followed by another.
-    pub(crate) fn is_over(&self, stream: StreamId) -> bool {
-        let is_last = |runs: &[Run]| runs.last().is_some_and(|run| is_in(run, stream));
-        self.with_image(|image| !image.partitions().any(|(_, record)| is_last(&record.runs)))
-    }
+        match replicas.with_image(is_replica) {
+            None if is_planted(Planted::UnknownTopicFreed) => true,
+            // The topic was deleted or the WAL epoch has expired, unless the image is too old to know either of them.
+            None => replicas.with_image(|image| image.index >= slices.metadata_index),
+            Some(_) if is_planted(Planted::NeededDeleted) => true,
+            // A read replica cannot decide, because its log may start later than the leader's.
+            Some(is_replica) => {
+                is_replica
+                    && replicas.partition(key).is_some_and(|partition| partition.wal_retained_from(replicas) >= *end)
+            }
+        }
+    })
 }
 
-fn is_in(run: &Run, stream: StreamId) -> bool {
-    (run.broker, run.broker_epoch) == (stream.broker, stream.broker_epoch)
+/// Returns the log states for the next WAL checkpoint. It covers the led partitions whose only other copy is the WAL.
+pub(crate) fn checkpoint_log_states(replicas: &ReplicaManager) -> ToldLogs {
+    let partitions = replicas.every_partition().into_iter().filter(|partition| partition.is_in_bucket_alone());
+    partitions.map(|partition| (partition.key(), partition.state_in_bucket())).collect()
+}
+
+/// Returns those of `partitions` that have been deleted. This shard has led them all, so its image once held them.
+pub(crate) fn deleted_partitions(replicas: &ReplicaManager, mut partitions: Vec<PartitionKey>) -> Vec<PartitionKey> {
+    replicas.with_image(|image| partitions.retain(|key| image.partition(key).is_none()));
+    partitions
+}
+
+/// Returns the cluster incarnations that the WAL epochs of all partitions refer to.
+pub(crate) fn referenced_incarnations(replicas: &ReplicaManager) -> BTreeSet<Uuid> {
+    replicas.with_image(|image| {
+        image.partitions().flat_map(|(_, record)| record.runs.iter().map(|epoch| epoch.incarnation)).collect()
+    })
+}
+
+/// Returns whether every WAL epoch in `stream` has a successor.
+pub(crate) fn is_stream_superseded(replicas: &ReplicaManager, stream: StreamId) -> bool {
+    let ends_in_stream = |epochs: &[Run]| epochs.last().is_some_and(|epoch| is_in_stream(epoch, stream));
+    replicas.with_image(|image| !image.partitions().any(|(_, record)| ends_in_stream(&record.runs)))
+}
+
+fn is_in_stream(epoch: &Run, stream: StreamId) -> bool {
+    (epoch.broker, epoch.broker_epoch) == (stream.broker, stream.broker_epoch)
 }

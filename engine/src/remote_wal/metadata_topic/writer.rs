@@ -1,13 +1,17 @@
-//! Records of `__remote_wal_log_metadata`: one when a combined object was written, one when it was deleted, in the partition of
-//! the broker that wrote it; one when a slice turned out to be in no log any more, in that of whoever found it (Rule: R24).
+//! Writes the records of `__remote_wal_log_metadata` (R24).
+//!
+//! A broker writes a record to its own partition of the topic when it has created a WAL object, when it has deleted
+//! one, and when it finds that a slice is no longer part of any log. All integers are big-endian.
 //!
 //! ```text
-//! key                kind u8 (0: created, 1: slices deleted) · bucket u8 · broker epoch i64 · sequence u64      big-endian
-//! value of kind 0    prelude and manifest of the object
-//!          kind 1    count u32 · where the slices end in the object, u32 each      big-endian; none: the whole object is gone
+//! key              kind u8 (0: created, 1: slices deleted) · bucket u8 · broker epoch i64 · sequence u64
+//! value of kind 0  prelude and manifest of the object
+//! value of kind 1  count u32 · end position of each slice in the object, u32 each (count 0: the whole object)
 //! ```
-//! Path: combiner → shard 0 → the shard that owns the partition → its log, acks=1, never waited for. No safety rule reads
-//! this topic: what cannot be written now is dropped and counted.
+//!
+//! The combiner thread sends records to shard 0, which forwards them to the shard that owns the partition. Nothing
+//! waits for the append. No safety rule depends on this topic, so records that cannot be written at once are dropped
+//! and counted.
 
 use std::rc::Rc;
 
@@ -15,66 +19,74 @@ use bytes::{BufMut, Bytes, BytesMut};
 use sakia_io::{TrySendError, wall_clock_ms};
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
 use sakia_protocol::ids::PartitionKey;
+use sakia_replication::IndexedSlice;
 
 use crate::messages::{Acks, Announced, Announcement, ShardMessage};
 use crate::replica_manager::ReplicaManager;
-
-/// The topic of combined objects.
-pub(crate) const WAL_METADATA_TOPIC: &str = "__remote_wal_log_metadata";
+use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 
 const KIND_CREATED: u8 = 0;
 const KIND_DELETED: u8 = 1;
-/// No slice is named: all are meant.
+/// A slice count of zero, which means that the whole object was deleted.
 const WHOLE_OBJECT: [u8; 4] = 0u32.to_be_bytes();
 
-impl ReplicaManager {
-    /// Sends objects to the owner of this broker's partition of the topic, or drops them.
-    pub(crate) fn announce(self: &Rc<Self>, objects: Vec<Announcement>) {
-        let count = u64::try_from(objects.len()).unwrap_or(u64::MAX);
-        let Some(key) = self.metadata_partition() else {
-            self.counters.announcements_dropped.add(count);
-            return;
+/// Reports slices that are no longer part of their log's history.
+pub(crate) fn report_discarded(replicas: &Rc<ReplicaManager>, slices: Vec<IndexedSlice>) {
+    let records = slices.into_iter().map(|IndexedSlice { object, end, .. }| Announcement {
+        bucket: object.bucket,
+        broker_epoch: object.broker_epoch,
+        sequence: object.sequence,
+        what: Announced::SliceGone(end),
+    });
+    submit(replicas, records.collect());
+}
+
+/// Passes records to the shard that owns this broker's partition of the topic. Drops them if its mailbox is full.
+pub(crate) fn submit(replicas: &Rc<ReplicaManager>, objects: Vec<Announcement>) {
+    let count = u64::try_from(objects.len()).unwrap_or(u64::MAX);
+    let Some(key) = own_partition(replicas) else {
+        replicas.counters.announcements_dropped.add(count);
+        return;
+    };
+    let owner = replicas.placement.owner(&key);
+    if owner == replicas.id {
+        append(replicas, key, &objects);
+        return;
+    }
+    let message = ShardMessage::WriteAnnouncements { key, objects };
+    if let Err(TrySendError::Full(_) | TrySendError::Closed(_)) =
+        replicas.addresses.shards[owner.index()].try_send(message)
+    {
+        replicas.counters.announcements_dropped.add(count);
+    }
+}
+
+fn own_partition(replicas: &ReplicaManager) -> Option<PartitionKey> {
+    replicas.with_image(|image| {
+        let topic = image.topic_named(WAL_METADATA_TOPIC)?;
+        let partition = *image.metadata_partitions.get(&replicas.settings.node_id)?;
+        (partition.index() < topic.partitions.len()).then_some(PartitionKey { topic_id: topic.id, partition })
+    })
+}
+
+/// Appends records to a partition of this shard. Drops them if this broker does not lead the partition.
+pub(crate) fn append(replicas: &Rc<ReplicaManager>, key: PartitionKey, objects: &[Announcement]) {
+    let timestamp_ms = wall_clock_ms();
+    let mut batch = BatchBuilder::new(Compression::None);
+    for object in objects {
+        let (kind, value) = match &object.what {
+            Announced::Created(head) => (KIND_CREATED, head.clone()),
+            Announced::Deleted => (KIND_DELETED, Bytes::from_static(&WHOLE_OBJECT)),
+            Announced::SliceGone(end) => (KIND_DELETED, [1u32.to_be_bytes(), end.to_be_bytes()].concat().into()),
         };
-        let owner = self.placement.owner(&key);
-        if owner == self.id {
-            self.write_announcements(key, &objects);
-            return;
-        }
-        let message = ShardMessage::WriteAnnouncements { key, objects };
-        if let Err(TrySendError::Full(_) | TrySendError::Closed(_)) =
-            self.addresses.shards[owner.index()].try_send(message)
-        {
-            self.counters.announcements_dropped.add(count);
-        }
+        let key = record_key(kind, object);
+        batch.push(NewRecord { timestamp_ms, key: Some(&key), value: Some(&value), headers: &[] });
     }
-
-    fn metadata_partition(&self) -> Option<PartitionKey> {
-        self.with_image(|image| {
-            let topic = image.topic_named(WAL_METADATA_TOPIC)?;
-            let partition = *image.metadata_partitions.get(&self.settings.node_id)?;
-            (partition.index() < topic.partitions.len()).then_some(PartitionKey { topic_id: topic.id, partition })
-        })
-    }
-
-    /// Appends records; a broker that does not lead its partition at present drops them.
-    pub(crate) fn write_announcements(self: &Rc<Self>, key: PartitionKey, objects: &[Announcement]) {
-        let timestamp_ms = wall_clock_ms();
-        let mut batch = BatchBuilder::new(Compression::None);
-        for object in objects {
-            let (kind, value) = match &object.what {
-                Announced::Created(head) => (KIND_CREATED, head.clone()),
-                Announced::Deleted => (KIND_DELETED, Bytes::from_static(&WHOLE_OBJECT)),
-                Announced::SliceGone(end) => (KIND_DELETED, [1u32.to_be_bytes(), end.to_be_bytes()].concat().into()),
-            };
-            let key = record_key(kind, object);
-            batch.push(NewRecord { timestamp_ms, key: Some(&key), value: Some(&value), headers: &[] });
-        }
-        let appended = self.partition(&key).is_some_and(|partition| {
-            batch.record_count() > 0 && partition.produce(self, &batch.build(), Acks::None).is_ok()
-        });
-        if !appended {
-            self.counters.announcements_dropped.add(u64::try_from(objects.len()).unwrap_or(u64::MAX));
-        }
+    let appended = replicas.partition(&key).is_some_and(|partition| {
+        batch.record_count() > 0 && partition.produce(replicas, &batch.build(), Acks::None).is_ok()
+    });
+    if !appended {
+        replicas.counters.announcements_dropped.add(u64::try_from(objects.len()).unwrap_or(u64::MAX));
     }
 }
 

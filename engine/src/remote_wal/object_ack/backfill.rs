@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Class, now, sleep, spawn};
+use sakia_io::{Backoff, Class, now, sleep, spawn};
 use sakia_log::AtLeastOne;
 use sakia_metadata::image::Run;
 use sakia_protocol::batch::headers;
@@ -22,8 +22,8 @@ use tracing::{debug, info, warn};
 
 use crate::messages::{CombinerMessage, HistoryOrder, HistoryPart, Missing, ReadResult};
 use crate::partition::Partition;
-use crate::remote_wal::unclean_recovery::{SLICES_READ_AHEAD, ask_combiner, read_slice};
-use crate::replica_manager::ReplicaManager;
+use crate::remote_wal::service::{PartitionWalState, RemoteWal};
+use crate::remote_wal::slice_reader::{READ_AHEAD_SLICES, WalRecoveryError};
 use crate::tiered_storage::batches::{Found, Wanted, select};
 
 /// See `OLDER_RETRY`.
@@ -44,11 +44,11 @@ const OLDER_SEGMENT_BYTES: usize = 16 << 20;
 
 /// Logs of a shard that get back at once what their leaders began without: each knows up to `SEARCH_SLICES_MAX` slices, some 20 MB. The next
 /// one waits.
-pub const OLDER_LOGS_MAX: usize = 2;
+pub(in crate::remote_wal) const MAX_CONCURRENT_BACKFILLS: usize = 2;
 
 /// What is known of missing records while they come back.
 #[derive(Default)]
-pub(crate) struct OlderRecords {
+pub(in crate::remote_wal) struct Backfill {
     /// Slices up to where the disk begins, in their order. None until they were looked for.
     slices: Vec<PlacedSlice>,
     /// The oldest one that is back.
@@ -65,7 +65,7 @@ struct Piece {
     bytes: Bytes,
 }
 
-impl OlderRecords {
+impl Backfill {
     /// How many of the first of these slices have no more than so many bytes together: at least one, if there is any.
     fn count_within<'a>(slices: impl Iterator<Item = &'a PlacedSlice>, bytes_max: usize) -> usize {
         let mut bytes = 0;
@@ -81,7 +81,7 @@ impl OlderRecords {
     fn around(&self, offset: Offset, end: Offset) -> Option<(Vec<PlacedSlice>, Offset)> {
         let behind = self.slices.partition_point(|slice| slice.header.base <= offset);
         let rest = &self.slices[behind.checked_sub(1)?..];
-        let count = Self::count_within(rest.iter().take(SLICES_READ_AHEAD), OLDER_READ_BYTES);
+        let count = Self::count_within(rest.iter().take(READ_AHEAD_SLICES), OLDER_READ_BYTES);
         Some((rest[..count].to_vec(), rest.get(count).map_or(end, |next| next.header.base)))
     }
 
@@ -94,161 +94,182 @@ impl OlderRecords {
     }
 }
 
-impl Partition {
-    /// Brings back in the background what a leader's disk lacks, unless that is under way.
-    pub(crate) fn bring_back_older(self: &Rc<Self>, shard: &Rc<ReplicaManager>) {
-        if !self.log.expects_older() || !self.is_leader() || self.older.borrow().is_some() {
-            return;
-        }
-        self.older.replace(Some(OlderRecords::default()));
-        let (partition, shard, generation) = (self.clone(), shard.clone(), self.generation.get());
-        spawn(Class::Background, async move {
-            let goes_on = || partition.generation.get() == generation;
-            let mut pause = OLDER_RETRY;
-            while let Err(why) = partition.take_older(&shard, &goes_on).await {
-                if !goes_on() {
-                    break;
-                }
-                let (topic, number, start) = (&partition.topic, partition.key.partition, partition.log.start());
-                warn!(topic, partition = %number, %start, "older records cannot be read again yet: {why}");
-                let until = now() + pause;
-                // The next leadership here begins at once.
-                while goes_on() && now() < until {
-                    sleep(OLDER_RETRY).await;
-                }
-                pause = (pause * 2).min(OLDER_RETRY_MAX);
-            }
-            partition.older.take();
-            partition.waiters.borrow_mut().changed();
-        })
-        .detach();
+/// Starts backfilling a leader's log in the background, unless that is already in progress.
+pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>) {
+    let state = wal.state_or_default(&partition);
+    if state.backfill.borrow().is_some() {
+        return;
     }
+    state.backfill.replace(Some(Backfill::default()));
+    let generation = partition.generation();
+    spawn(Class::Background, BackfillTask { wal, state, partition, generation }.run()).detach();
+}
 
-    async fn take_older(&self, shard: &Rc<ReplicaManager>, goes_on: &impl Fn() -> bool) -> Result<(), String> {
-        let check = || if goes_on() { Ok(()) } else { Err("it leads no longer".to_owned()) };
-        check()?;
-        let _turn = if self.log.lacks_older() { Some(shard.older_logs.take_one().await) } else { None };
-        loop {
-            check()?;
-            if self.log.older_is_back().await.map_err(|error| error.to_string())? {
+/// The task that restores the missing records of one log.
+struct BackfillTask {
+    wal: Rc<RemoteWal>,
+    state: Rc<PartitionWalState>,
+    partition: Rc<Partition>,
+    /// The task ends when the partition leaves this generation.
+    generation: u64,
+}
+
+impl BackfillTask {
+    async fn run(self) {
+        let mut backoff = Backoff::new(OLDER_RETRY, OLDER_RETRY_MAX);
+        while let Err(error) = self.restore().await {
+            if !self.is_leader() {
                 break;
             }
-            let (slices, begin) = self.find_older(shard).await?;
+            let (topic, index) = (self.partition.topic(), self.partition.key().partition);
+            let log_start_offset = self.partition.log().start();
+            warn!(topic, partition = %index, %log_start_offset, %error, "failed to backfill from the WAL; retrying");
+            let until = now() + backoff.next_delay();
+            // Sleep in short steps, so that the next leadership on this broker can start its own backfill promptly.
+            while self.is_leader() && now() < until {
+                sleep(OLDER_RETRY).await;
+            }
+        }
+        self.state.backfill.take();
+        self.partition.notify_readers();
+    }
+
+    fn is_leader(&self) -> bool {
+        self.partition.generation() == self.generation
+    }
+
+    fn check_leader(&self) -> Result<(), WalRecoveryError> {
+        if self.is_leader() { Ok(()) } else { Err(WalRecoveryError::NotLeader) }
+    }
+
+    /// Prepends segments to the log, newest first, until the log is complete.
+    async fn restore(&self) -> Result<(), WalRecoveryError> {
+        let (log, topic, index) = (self.partition.log(), self.partition.topic(), self.partition.key().partition);
+        self.check_leader()?;
+        let _permit = if log.lacks_older() { Some(self.wal.backfill_permits.take_one().await) } else { None };
+        loop {
+            self.check_leader()?;
+            if log.older_is_back().await? {
+                break;
+            }
+            let (slices, first_available) = self.scan().await?;
             if slices.is_empty() {
-                let start = begin.ok_or_else(|| "nobody knows where they are".to_owned())?;
-                info!(topic = self.topic, partition = %self.key.partition, %start, "older records were deleted with their objects");
-                self.log.advance_start(start);
+                let log_start_offset = first_available.ok_or(WalRecoveryError::RecordsNotFound)?;
+                info!(topic, partition = %index, %log_start_offset, "skipping backfill of deleted records");
+                log.advance_start(log_start_offset);
                 continue;
             }
-            self.know_older(slices);
-            while let Some(part) = self.newest_older().filter(|_| self.log.lacks_older()) {
-                let count = part.len();
-                let pieces = read_pieces(shard, part, self.log.kept_from()).await?;
-                check()?;
-                if !self.log.lacks_older() {
-                    // Retention took it meanwhile.
+            if let Some(backfill) = self.state.backfill.borrow_mut().as_mut() {
+                backfill.slices = slices;
+            }
+            self.partition.notify_readers();
+            while let Some(slices) = self.next_segment().filter(|_| log.lacks_older()) {
+                let count = slices.len();
+                let pieces = read_pieces(&self.wal, slices, log.kept_from()).await?;
+                self.check_leader()?;
+                if !log.lacks_older() {
+                    // Retention deleted these records during the read.
                     break;
                 }
-                let batches = pieces.into_iter().map(|piece| piece.bytes).collect();
-                self.log.put_before(batches).await.map_err(|error| error.to_string())?;
-                if let Some(older) = self.older.borrow_mut().as_mut() {
-                    let left = older.slices.len() - count;
-                    older.oldest = older.slices.drain(left..).next();
+                log.put_before(pieces.into_iter().map(|piece| piece.bytes).collect()).await?;
+                if let Some(backfill) = self.state.backfill.borrow_mut().as_mut() {
+                    let remaining = backfill.slices.len() - count;
+                    backfill.oldest = backfill.slices.drain(remaining..).next();
                 }
             }
         }
-        info!(topic = self.topic, partition = %self.key.partition, start = %self.log.start(), "the log is whole again");
+        info!(topic, partition = %index, log_start_offset = %log.start(), "finished backfill from the WAL");
         Ok(())
     }
 
-    /// Slices of what is missing, as many of the newest as one search holds; or where the log begins if there are none.
-    async fn find_older(&self, shard: &ReplicaManager) -> Result<(Vec<PlacedSlice>, Option<Offset>), String> {
-        let (from, below) = (self.log.start(), self.log.kept_from());
-        let runs = shard.with_image(|image| image.partition(&self.key).map(|record| runs_below(&record.runs, below)));
-        let reached = self.older.borrow().as_ref().and_then(|older| {
-            let oldest = older.oldest.as_ref().filter(|slice| slice.header.base == below)?;
+    /// Finds the newest missing slices, as many as one scan returns. If there are none, the second value is the
+    /// offset at which the log now starts.
+    async fn scan(&self) -> Result<(Vec<PlacedSlice>, Option<Offset>), WalRecoveryError> {
+        let (key, from, below) = (self.partition.key(), self.partition.log().start(), self.partition.log().kept_from());
+        let runs =
+            self.wal.replicas.with_image(|image| image.partition(&key).map(|record| runs_below(&record.runs, below)));
+        let reached = self.state.backfill.borrow().as_ref().and_then(|backfill| {
+            let oldest = backfill.oldest.as_ref().filter(|slice| slice.header.base == below)?;
             Some(oldest.object.key.clone())
         });
-        let order = |reply| {
-            let (key, runs) = (self.key, runs.unwrap_or_default());
-            let (part, missing) = (HistoryPart::Newest, Missing::Older);
+        let request = |reply| {
+            let (runs, part, missing) = (runs.unwrap_or_default(), HistoryPart::Newest, Missing::Older);
             CombinerMessage::History(HistoryOrder { key, runs, floor: 0, from, part, reached, missing, reply })
         };
-        let found = ask_combiner(shard, order).await?;
+        let found = self.wal.slice_reader.request(request).await?.map_err(WalRecoveryError::Scan)?;
         Ok((found.slices, found.begin))
     }
 
-    fn know_older(&self, slices: Vec<PlacedSlice>) {
-        if let Some(older) = self.older.borrow_mut().as_mut() {
-            older.slices = slices;
-        }
-        self.waiters.borrow_mut().changed();
-    }
-
-    /// The newest slices that are missing, for one segment; `None` if another search has to find more.
-    fn newest_older(&self) -> Option<Vec<PlacedSlice>> {
-        let segment_bytes = usize::try_from(self.settings().segment_bytes).unwrap_or(usize::MAX);
-        let older = self.older.borrow();
-        let slices = &older.as_ref()?.slices;
-        let count = OlderRecords::count_within(slices.iter().rev(), segment_bytes.min(OLDER_SEGMENT_BYTES));
+    /// Returns the newest missing slices that fit into one segment, or `None` if another scan is needed.
+    fn next_segment(&self) -> Option<Vec<PlacedSlice>> {
+        let segment_bytes = usize::try_from(self.partition.settings().segment_bytes).unwrap_or(usize::MAX);
+        let backfill = self.state.backfill.borrow();
+        let slices = &backfill.as_ref()?.slices;
+        let count = Backfill::count_within(slices.iter().rev(), segment_bytes.min(OLDER_SEGMENT_BYTES));
         (count > 0).then(|| slices[slices.len() - count..].to_vec())
-    }
-
-    /// What a consumer gets from an offset that is not on the disk again.
-    pub(crate) fn read_older(
-        self: &Rc<Self>,
-        shard: &Rc<ReplicaManager>,
-        row: usize,
-        mut wanted: Wanted,
-    ) -> ReadResult {
-        let mut answer = self.empty_row(row);
-        if let Some(older) = &*self.older.borrow() {
-            while let Some(piece) = older.held.iter().find(|piece| piece.offsets.contains(&wanted.from)) {
-                let Found::Batches(range, next) = select(&piece.bytes, wanted) else {
-                    answer.is_withheld = answer.records.is_empty();
-                    break;
-                };
-                wanted.bytes_max = wanted.bytes_max.saturating_sub(range.len());
-                wanted.at_least_one = AtLeastOne::No;
-                wanted.from = next;
-                answer.records.push(piece.bytes.slice(range));
-            }
-        }
-        if answer.records.is_empty() && !answer.is_withheld {
-            answer.awaits_tier = true;
-            self.read_for_consumers(shard, wanted.from);
-        }
-        answer
-    }
-
-    /// Begins to read what lies at an offset. Whoever waits for it is woken, and finds it held.
-    fn read_for_consumers(self: &Rc<Self>, shard: &Rc<ReplicaManager>, from: Offset) {
-        let found = self.older.borrow_mut().as_mut().filter(|older| !older.is_reading).and_then(|older| {
-            let found = older.around(from, self.log.kept_from());
-            older.is_reading = found.is_some();
-            found
-        });
-        let Some((slices, end)) = found else { return };
-        let (partition, shard) = (self.clone(), shard.clone());
-        spawn(Class::Foreground, async move {
-            let read = read_pieces(&shard, slices, end).await;
-            let pieces = read.inspect_err(|why| debug!(topic = partition.topic, "older records cannot be read: {why}"));
-            let (pieces, is_read) = pieces.map_or((Vec::new(), false), |pieces| (pieces, true));
-            if let Some(older) = partition.older.borrow_mut().as_mut() {
-                older.is_reading = false;
-                older.hold(pieces);
-            }
-            // After a failure consumers come again in their own time.
-            if is_read {
-                partition.waiters.borrow_mut().changed();
-            }
-        })
-        .detach();
     }
 }
 
+/// Serves a consumer from the cache of records that are not on disk yet. A cache miss starts a read.
+pub(in crate::remote_wal) fn read(
+    wal: &Rc<RemoteWal>,
+    partition: &Rc<Partition>,
+    row: usize,
+    mut wanted: Wanted,
+) -> ReadResult {
+    let mut result = partition.empty_row(row);
+    let state = wal.state(&partition.key());
+    if let Some(state) = &state
+        && let Some(backfill) = &*state.backfill.borrow()
+    {
+        while let Some(piece) = backfill.held.iter().find(|piece| piece.offsets.contains(&wanted.from)) {
+            let Found::Batches(range, next) = select(&piece.bytes, wanted) else {
+                result.is_withheld = result.records.is_empty();
+                break;
+            };
+            wanted.bytes_max = wanted.bytes_max.saturating_sub(range.len());
+            wanted.at_least_one = AtLeastOne::No;
+            wanted.from = next;
+            result.records.push(piece.bytes.slice(range));
+        }
+    }
+    if result.records.is_empty() && !result.is_withheld {
+        result.awaits_tier = true;
+        if let Some(state) = state {
+            fill_cache(wal, state, partition, wanted.from);
+        }
+    }
+    result
+}
+
+/// Starts reading the slices at `from` into the cache, and wakes the waiting consumers afterwards.
+fn fill_cache(wal: &Rc<RemoteWal>, state: Rc<PartitionWalState>, partition: &Rc<Partition>, from: Offset) {
+    let found = state.backfill.borrow_mut().as_mut().filter(|backfill| !backfill.is_reading).and_then(|backfill| {
+        let found = backfill.around(from, partition.log().kept_from());
+        backfill.is_reading = found.is_some();
+        found
+    });
+    let Some((slices, end)) = found else { return };
+    let (wal, partition) = (wal.clone(), partition.clone());
+    spawn(Class::Foreground, async move {
+        let read = read_pieces(&wal, slices, end).await.inspect_err(|error| {
+            debug!(topic = partition.topic(), %error, "failed to read records from the WAL for a consumer");
+        });
+        let has_succeeded = read.is_ok();
+        if let Some(backfill) = state.backfill.borrow_mut().as_mut() {
+            backfill.is_reading = false;
+            backfill.hold(read.unwrap_or_default());
+        }
+        // After a failure, consumers retry when their fetch times out.
+        if has_succeeded {
+            partition.notify_readers();
+        }
+    })
+    .detach();
+}
+
 /// These runs as if the log ended there. Pure.
-pub(crate) fn runs_below(runs: &[Run], end: Offset) -> Vec<Run> {
+pub(super) fn runs_below(runs: &[Run], end: Offset) -> Vec<Run> {
     let mut runs: Vec<Run> = runs.iter().copied().filter(|run| run.start < end).collect();
     if let Some(last) = runs.last_mut() {
         last.end = Some(last.end.map_or(end, |known| known.min(end)));
@@ -257,28 +278,28 @@ pub(crate) fn runs_below(runs: &[Run], end: Offset) -> Vec<Run> {
 }
 
 /// Reads slices that follow one another, several at once, up to an offset at which a batch ends.
-async fn read_pieces(shard: &Rc<ReplicaManager>, slices: Vec<PlacedSlice>, end: Offset) -> Result<Vec<Piece>, String> {
+async fn read_pieces(wal: &RemoteWal, slices: Vec<PlacedSlice>, end: Offset) -> Result<Vec<Piece>, WalRecoveryError> {
     let bases: Vec<Offset> = slices.iter().map(|slice| slice.header.base).collect();
     let ends = bases.iter().copied().skip(1).chain([end]);
     let mut slices = slices.into_iter();
     let (mut reads, mut pieces) = (VecDeque::new(), Vec::new());
     for (base, end) in bases.iter().copied().zip(ends) {
-        let ahead = SLICES_READ_AHEAD - reads.len();
+        let ahead = READ_AHEAD_SLICES - reads.len();
         let more = slices.by_ref().take(ahead);
-        reads.extend(more.map(|slice| spawn(Class::Foreground, read_slice(shard.clone(), slice))));
+        reads.extend(more.map(|slice| wal.slice_reader.spawn_read(slice)));
         let read = reads.pop_front().expect("one for each slice").await;
-        let (bytes, _turn) = read.map_err(|why| why.to_string())?;
+        let (bytes, _turn) = read?;
         pieces.push(Piece { offsets: base..end, bytes: up_to(&bytes, end)? });
     }
     Ok(pieces)
 }
 
 /// The batches of a slice up to an offset at which one ends: later leaders may have gone on from within it. Pure.
-fn up_to(bytes: &Bytes, end: Offset) -> Result<Bytes, String> {
+fn up_to(bytes: &Bytes, end: Offset) -> Result<Bytes, WalRecoveryError> {
     let last = headers(bytes).take_while(|batch| batch.header.next_offset() <= end).last();
     let last = last.filter(|batch| batch.header.next_offset() == end);
     let length = last.map(|batch| batch.position + batch.header.len);
-    length.map(|length| bytes.slice(..length)).ok_or_else(|| format!("no batch ends at {end}"))
+    length.map(|length| bytes.slice(..length)).ok_or(WalRecoveryError::NoBatchBoundary(end))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use sakia_controller::command::NewRun;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Class, now, oneshot, sleep, spawn};
+use sakia_io::{Backoff, Class, now, oneshot, sleep, spawn};
 use sakia_log::{Anew, AtLeastOne, snapshot};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, Run, WalAck};
 use sakia_protocol::api::error::ErrorCode;
@@ -20,7 +20,7 @@ use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::continuation::PlacedSlice;
-use sakia_remote::history::{Continued, Hole};
+use sakia_remote::history::Continued;
 use sakia_remote::stream_checkpoint::LogState;
 use tracing::{debug, info, warn};
 
@@ -28,8 +28,9 @@ use super::backfill::runs_below;
 use crate::messages::{CombinerMessage, ControlMessage, HistoryOrder, HistoryPart, Missing, RunPlace};
 use crate::partition::Partition;
 use crate::partition::follower::Cut;
-use crate::remote_wal::unclean_recovery::{Extension, ask_combiner, from_combiner};
-use crate::replica_manager::{OFFSETS_TOPIC, ReplicaManager};
+use crate::remote_wal::service::{PartitionWalState, RemoteWal};
+use crate::remote_wal::slice_reader::{LostSlice, WalRecoveryError};
+use crate::replica_manager::OFFSETS_TOPIC;
 use crate::tiered_storage::reader::Beginning;
 
 /// How often a leader that opens its run looks whether it still leads.
@@ -71,59 +72,67 @@ fn agree_below(one: &EpochCache, other: &EpochCache, below: Offset) -> bool {
     })
 }
 
-impl Partition {
-    /// Opens a run while replicas acknowledge. It begins where the log does: objects confirm once all of it is in the bucket.
-    pub(crate) fn open_run_beside(self: &Rc<Self>, shard: &Rc<ReplicaManager>, record: Box<PartitionImage>) {
-        if self.opens_run.replace(true) {
-            return;
+/// Opens a WAL epoch while replicas still acknowledge writes (R19).
+///
+/// The epoch starts where the log does, so the object store takes over only after the whole log has been uploaded.
+pub(in crate::remote_wal) fn open_epoch_while_leading(
+    wal: Rc<RemoteWal>,
+    partition: Rc<Partition>,
+    record: Box<PartitionImage>,
+) {
+    let state = wal.state_or_default(&partition);
+    if state.is_opening_epoch.replace(true) {
+        return;
+    }
+    spawn(Class::Background, async move {
+        let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
+        let opened = async { opener.begin(opener.first_batch().await?).await };
+        if let Err(error) = opened.await {
+            let (topic, index) = (partition.topic(), partition.key().partition);
+            debug!(topic, partition = %index, %error, "failed to open a WAL epoch; retrying");
         }
-        let (partition, shard) = (self.clone(), shard.clone());
-        spawn(Class::Background, async move {
-            let opening = Opening { shard: &shard, partition: &partition, record: &record };
-            let begun = async { opening.begin(opening.first_batch().await?).await };
-            if let Err(why) = begun.await {
-                debug!(topic = partition.topic, partition = %partition.key.partition, "trying again soon: {why}");
-            }
-            partition.opens_run.set(false);
-        })
-        .detach();
-    }
-
-    /// Whether a leadership must not begin before its run is open.
-    pub(crate) fn must_open(record: &PartitionImage) -> bool {
-        record.wal_ack == WalAck::Object && record.open_run().is_none()
-    }
-
-    /// Begins to open the run of a leadership; the partition is looked at again when that has ended.
-    pub(crate) fn open_run(self: &Rc<Self>, shard: &Rc<ReplicaManager>, record: Box<PartitionImage>) {
-        self.idle(shard);
-        self.extension.set(Extension::Running);
-        let (partition, shard) = (self.clone(), shard.clone());
-        spawn(Class::Foreground, async move {
-            let opening = Opening { shard: &shard, partition: &partition, record: &record };
-            let (mut told, mut pause) = (String::new(), OPENING_RETRY);
-            while opening.goes_on() {
-                if let Err(why) = opening.open().await {
-                    if why != told && opening.goes_on() {
-                        warn!(topic = partition.topic, partition = %partition.key.partition, "the leader cannot append yet: {why}");
-                        told = why;
-                    }
-                    sleep(pause).await;
-                    pause = (pause * 2).min(OPENING_RETRY_MAX);
-                }
-            }
-            partition.extension.set(Extension::None);
-            shard.look_again(partition.key);
-        })
-        .detach();
-    }
+        state.is_opening_epoch.set(false);
+    })
+    .detach();
 }
 
-/// What the controller says to a run. One that is open stands; only its log may start later than it was told.
-pub(crate) async fn ask_for_run(shard: &ReplicaManager, place: RunPlace, run: NewRun) -> ErrorCode {
-    let (reply, answer) = oneshot();
-    let sent = shard.addresses.control.send(ControlMessage::OpenRun { place, run, reply }).await;
-    let code = if sent.is_ok() { answer.await } else { None };
+/// Returns whether the leadership that `record` describes must open a WAL epoch before it accepts writes.
+pub(in crate::remote_wal) fn is_needed(record: &PartitionImage) -> bool {
+    record.wal_ack == WalAck::Object && record.open_run().is_none()
+}
+
+/// Starts recovering the log and opening a WAL epoch. The partition is reconciled again when the epoch is open or
+/// this broker has lost the leadership.
+pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<PartitionImage>) {
+    let state = wal.state_or_default(&partition);
+    partition.begin_recovery(&wal.replicas);
+    spawn(Class::Foreground, async move {
+        let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
+        let (mut last_logged, mut backoff) = (String::new(), Backoff::new(OPENING_RETRY, OPENING_RETRY_MAX));
+        while opener.goes_on() {
+            if let Err(error) = opener.open().await.map_err(|error| error.to_string()) {
+                if error != last_logged && opener.goes_on() {
+                    warn!(
+                        topic = partition.topic(), partition = %partition.key().partition, %error,
+                        "failed to open a WAL epoch; the leader cannot accept writes yet"
+                    );
+                    last_logged = error;
+                }
+                sleep(backoff.next_delay()).await;
+            }
+        }
+        state.recovered_epoch.set(None);
+        partition.end_recovery();
+        wal.replicas.look_again(partition.key());
+    })
+    .detach();
+}
+
+/// Asks the controller to open a WAL epoch. For an epoch that is already open, only the log start offset advances.
+pub(super) async fn request_epoch(wal: &RemoteWal, place: RunPlace, run: NewRun) -> ErrorCode {
+    let (reply, response) = oneshot();
+    let sent = wal.replicas.addresses.control.send(ControlMessage::OpenRun { place, run, reply }).await;
+    let code = if sent.is_ok() { response.await } else { None };
     code.unwrap_or(ErrorCode::NetworkException)
 }
 
@@ -139,23 +148,24 @@ enum Older {
 }
 
 /// A run that is being opened.
-struct Opening<'a> {
-    shard: &'a Rc<ReplicaManager>,
+struct EpochOpener<'a> {
+    wal: &'a RemoteWal,
+    state: &'a PartitionWalState,
     partition: &'a Rc<Partition>,
     record: &'a PartitionImage,
 }
 
-impl Opening<'_> {
+impl EpochOpener<'_> {
     /// Whether this broker still leads in this epoch, and the run is not open.
     fn goes_on(&self) -> bool {
-        let (key, epoch) = (self.partition.key, self.record.leader_epoch);
+        let (key, epoch) = (self.partition.key(), self.record.leader_epoch);
         let is_open =
-            || self.shard.with_image(|image| image.partition(&key).is_some_and(|now| now.open_run().is_some()));
-        self.shard.leads(&key, epoch) && !self.shard.stopping.get() && !is_open()
+            || self.wal.replicas.with_image(|image| image.partition(&key).is_some_and(|now| now.open_run().is_some()));
+        self.wal.replicas.leads(&key, epoch) && !self.wal.replicas.stopping.get() && !is_open()
     }
 
-    async fn open(&self) -> Result<(), String> {
-        self.partition.tail_stored().await;
+    async fn open(&self) -> Result<(), WalRecoveryError> {
+        self.partition.wait_until_written().await;
         let start = match self.record.runs.first() {
             None => self.first_batch().await?,
             Some(first) => self.take_history(first.start).await?,
@@ -165,38 +175,38 @@ impl Opening<'_> {
 
     /// Where the batch begins from which on the bucket is to hold the log: records may have been deleted up to the middle of one. What lies
     /// in the slow store need not be in both.
-    async fn first_batch(&self) -> Result<Offset, String> {
-        let log = &self.partition.log;
+    async fn first_batch(&self) -> Result<Offset, WalRecoveryError> {
+        let log = self.partition.log();
         let start = self.partition.lies_elsewhere().max(log.local_start());
-        let read = log.read(start, log.stored(), 1, AtLeastOne::Yes).await.map_err(|error| error.to_string())?;
+        let read = log.read(start, log.stored(), 1, AtLeastOne::Yes).await?;
         Ok(read.base().unwrap_or(start))
     }
 
     /// Begins the run at this offset, once there is a stream: none for as long as no bucket was reached.
-    async fn begin(&self, start: Offset) -> Result<(), String> {
+    async fn begin(&self, start: Offset) -> Result<(), WalRecoveryError> {
         let place = self.place().await?;
-        self.partition.awaits_run.set(true);
+        self.state.is_epoch_pending.set(true);
         let asked = self.ask(place, start).await;
-        self.partition.awaits_run.set(false);
+        self.state.is_epoch_pending.set(false);
         asked
     }
 
     /// Asks for the run, and waits until the metadata shows it. Before that this leader does not have it closed (`switch_ack`).
-    async fn ask(&self, place: RunPlace, start: Offset) -> Result<(), String> {
-        let log = &self.partition.log;
+    async fn ask(&self, place: RunPlace, start: Offset) -> Result<(), WalRecoveryError> {
+        let log = self.partition.log();
         let run = NewRun {
-            key: self.partition.key,
+            key: self.partition.key(),
             leader_epoch: self.record.leader_epoch,
             first_object: place.first_object,
             start,
             log_start: log.start(),
-            elsewhere: self.partition.wal_retained_from(self.shard),
+            elsewhere: self.partition.wal_retained_from(&self.wal.replicas),
         };
-        match ask_for_run(self.shard, place, run).await {
+        match request_epoch(self.wal, place, run).await {
             ErrorCode::None => {}
-            code => return Err(format!("its run was refused: {}", code.name())),
+            code => return Err(WalRecoveryError::EpochRejected(code)),
         }
-        info!(topic = self.partition.topic, partition = %self.partition.key.partition, %start, end = %log.appended(), "a run is open");
+        info!(topic = self.partition.topic(), partition = %self.partition.key().partition, %start, end = %log.appended(), "a run is open");
         while self.goes_on() {
             sleep(OPENING_LOOK).await;
         }
@@ -206,7 +216,7 @@ impl Opening<'_> {
     /// Whether the log may begin near its end, and get what lies before later. Where there are other replicas they would lack that too, and
     /// might lead; a coordinator reads its log from the start.
     fn may_begin_late(&self) -> bool {
-        let Partition { log, topic, .. } = &**self.partition;
+        let (log, topic) = (self.partition.log(), self.partition.topic());
         log.bytes() == 0
             && self.record.replicas.len() == 1
             && self.record.recovery == LeaderRecovery::Recovered
@@ -222,22 +232,22 @@ impl Opening<'_> {
     }
 
     /// What the runs hold from an offset on, up to a slice that an earlier search has left out if there is one; not all of it if that is much.
-    async fn history(&self, from: Offset, before: Option<&PlacedSlice>) -> Result<Continued, String> {
+    async fn history(&self, from: Offset, before: Option<&PlacedSlice>) -> Result<Continued, WalRecoveryError> {
         let part = if self.may_begin_late() { HistoryPart::SinceCheckpoint } else { HistoryPart::Oldest };
         let runs = &self.record.runs;
         let runs = before.map_or_else(|| runs.clone(), |slice| runs_below(runs, slice.header.base));
         let reached = before.map(|slice| slice.object.key.clone());
         let order = |reply| {
-            let (key, floor, missing) = (self.partition.key, self.floor(), self.missing());
+            let (key, floor, missing) = (self.partition.key(), self.floor(), self.missing());
             CombinerMessage::History(HistoryOrder { key, runs, floor, from, part, reached, missing, reply })
         };
-        self.unless_over(ask_combiner(self.shard, order)).await?
+        self.unless_over(self.wal.slice_reader.request(order)).await??.map_err(WalRecoveryError::Scan)
     }
 
     /// Makes the log what the runs hold: what later leaders did not build on is cut, what lacks is taken. Gives the end of the last run,
     /// where the new one starts; a tail of the same leadership behind it stays, and is put first.
-    async fn take_history(&self, first: Offset) -> Result<Offset, String> {
-        let log = &self.partition.log;
+    async fn take_history(&self, first: Offset) -> Result<Offset, WalRecoveryError> {
+        let log = self.partition.log();
         // Below this nobody reads any more, whatever the log holds there.
         let floor = first.max(self.record.log_start).max(log.start());
         let mut at = common_end(&self.record.runs, log.latest_epoch(), log.appended()).max(floor);
@@ -285,13 +295,13 @@ impl Opening<'_> {
             at = taken;
             let hole = match lost {
                 None => found.hole,
-                Some((hole, why)) => {
+                Some(lost) => {
                     if let Some(further) = self.begin_behind_newest(at).await? {
                         at = further;
                         continue;
                     }
-                    self.missing().accept(|| why)?;
-                    Some(hole)
+                    self.missing().accept(|| lost.error.to_string()).map_err(WalRecoveryError::Scan)?;
+                    Some(lost.offsets)
                 }
             };
             match hole {
@@ -306,7 +316,7 @@ impl Opening<'_> {
                 Some(hole) => {
                     // There is nothing that could end before it: the log begins behind it.
                     self.tell_lost(at, hole.to);
-                    self.cut(Cut::Anew(hole.to)).await?;
+                    self.truncate(Cut::Anew(hole.to), None).await?;
                     at = hole.to;
                 }
             }
@@ -334,8 +344,8 @@ impl Opening<'_> {
         &self,
         mut slices: Vec<PlacedSlice>,
         mut at: Offset,
-    ) -> Result<(Offset, Option<(Hole, String)>), String> {
-        let log = &self.partition.log;
+    ) -> Result<(Offset, Option<LostSlice>), WalRecoveryError> {
+        let log = self.partition.log();
         let lacked = slices.iter().position(|slice| {
             let (epoch, next) = (slice.header.leader_epoch, slice.header.next);
             at = log.with_epochs(|epochs| agreed_end(epochs, log.appended(), at, (epoch, next)));
@@ -347,69 +357,64 @@ impl Opening<'_> {
         let base = slices[0].header.base;
         if log.bytes() == 0 && base < at && log.start() == log.local_start() {
             // It was to begin within a batch. Behind a segment of the slow store it begins with one.
-            self.cut(Cut::Anew(base)).await?;
+            self.truncate(Cut::Anew(base), None).await?;
         }
         let end = slices.last().expect("the first one that lacks is in it").header.next;
-        let lost = self.partition.take_continuing(self.shard, slices, &|| self.check()).await?;
+        let lost = self.wal.slice_reader.append_slices(self.partition, slices, &|| self.check()).await?;
         Ok((if lost.is_some() { log.appended() } else { end }, lost))
     }
 
     /// Gives up what the log holds from `at` on.
-    async fn part(&self, at: Offset) -> Result<(), String> {
-        let log = &self.partition.log;
+    async fn part(&self, at: Offset) -> Result<(), WalRecoveryError> {
+        let log = self.partition.log();
         if at < log.appended() {
-            self.cut(Cut::To(at)).await?;
+            self.truncate(Cut::To(at), None).await?;
         }
         if log.appended() < at {
             // The log started within a batch, which is gone as a whole.
-            self.cut(Cut::Anew(at)).await?;
+            self.truncate(Cut::Anew(at), None).await?;
         }
         Ok(())
     }
 
     /// Gives up what the log holds, and goes on at this offset; or behind the segment of the slow store that holds what lies before. Gives
     /// where.
-    async fn begin_anew(&self, at: Offset) -> Result<Offset, String> {
-        let start = self.partition.log.start().max(self.record.log_start);
-        let at = match self.behind_store(start, at).await? {
-            None => at,
-            Some(mut anew) => {
-                // An unclean election may have left something of that segment out.
-                let latest = anew.epochs.latest().map(|latest| latest.epoch);
-                let common = common_end(&self.record.runs, latest, anew.at).max(at);
-                if common < anew.at {
-                    anew.epochs.cut_end(common);
-                    (anew.at, anew.producers) = (common, None);
-                }
-                let at = anew.at;
-                self.partition.beginning.replace(Some(anew));
-                at
+    async fn begin_anew(&self, at: Offset) -> Result<Offset, WalRecoveryError> {
+        let start = self.partition.log().start().max(self.record.log_start);
+        let mut initial_state = self.behind_store(start, at).await?;
+        if let Some(anew) = &mut initial_state {
+            // An unclean election may have left something of that segment out.
+            let latest = anew.epochs.latest().map(|latest| latest.epoch);
+            let common = common_end(&self.record.runs, latest, anew.at).max(at);
+            if common < anew.at {
+                anew.epochs.cut_end(common);
+                (anew.at, anew.producers) = (common, None);
             }
-        };
-        self.cut(Cut::Anew(at)).await?;
+        }
+        let at = initial_state.as_ref().map_or(at, |anew| anew.at);
+        self.truncate(Cut::Anew(at), initial_state).await?;
         Ok(at)
     }
 
     /// Goes on where a log ended that stood so. Gives where.
-    async fn begin_late(&self, stood: &LogState) -> Result<Offset, String> {
-        let log = &self.partition.log;
+    async fn begin_late(&self, stood: &LogState) -> Result<Offset, WalRecoveryError> {
+        let log = self.partition.log();
         let producers = snapshot::decode(&stood.producers, stood.end)
-            .map_err(|damage| format!("a checkpoint is damaged: {damage}"))?;
+            .map_err(|error| WalRecoveryError::CorruptCheckpoint(error.into()))?;
         let epochs = stood.epochs.iter().copied().collect();
         let start = log.start().max(self.record.log_start).max(stood.start);
-        log.expect_older(start).await.map_err(|error| error.to_string())?;
+        log.expect_older(start).await?;
         let anew = Anew { at: stood.end, start, epochs, producers: Some(producers) };
-        self.partition.beginning.replace(Some(Box::new(anew)));
-        self.cut(Cut::Anew(stood.end)).await?;
+        self.truncate(Cut::Anew(stood.end), Some(Box::new(anew))).await?;
         Ok(stood.end)
     }
 
     /// What a log needs to go on at this offset or a little behind it, if older records are in the slow store.
-    async fn behind_store(&self, start: Offset, at: Offset) -> Result<Option<Box<Anew>>, String> {
+    async fn behind_store(&self, start: Offset, at: Offset) -> Result<Option<Box<Anew>>, WalRecoveryError> {
         if !self.partition.is_tiered() {
             return Ok(None);
         }
-        let found = self.of_store(|| match self.partition.begin_behind_tier(self.shard, start, at) {
+        let found = self.of_store(|| match self.wal.tiered.initial_state(self.partition, start, at) {
             Beginning::Nothing => Some(None),
             Beginning::Found(anew) => Some(Some(anew)),
             Beginning::Awaited => None,
@@ -417,13 +422,13 @@ impl Opening<'_> {
         match found.await? {
             Some(found) => Ok(found),
             // Retention has emptied it up to here.
-            None if self.partition.has_left_tier(at) => Ok(None),
-            None => Err(format!("it is not known where the slow store has records below {at}")),
+            None if self.wal.tiered.is_deleted_below(self.partition, at) => Ok(None),
+            None => Err(WalRecoveryError::RemoteSegmentUnknown(at)),
         }
     }
 
     /// What is learned of the slow store, if that is within a while.
-    async fn of_store<T>(&self, learned: impl Fn() -> Option<T>) -> Result<Option<T>, String> {
+    async fn of_store<T>(&self, learned: impl Fn() -> Option<T>) -> Result<Option<T>, WalRecoveryError> {
         let until = now() + STORE_PATIENCE;
         loop {
             let answer = learned();
@@ -436,25 +441,28 @@ impl Opening<'_> {
     }
 
     /// Goes on behind the newest segment of the slow store if that reaches further than `at`.
-    async fn begin_behind_newest(&self, at: Offset) -> Result<Option<Offset>, String> {
-        let Some(newest) = self.partition.newest_in_tier() else { return Ok(None) };
-        let latest = newest.segment.epochs.last().map(|(epoch, _)| *epoch);
-        let end = common_end(&self.record.runs, latest, newest.segment.next);
+    async fn begin_behind_newest(&self, at: Offset) -> Result<Option<Offset>, WalRecoveryError> {
+        let Some((latest, next)) = self.wal.tiered.newest_segment_end(self.partition) else { return Ok(None) };
+        let end = common_end(&self.record.runs, latest, next);
         if end <= at { Ok(None) } else { self.begin_anew(end).await.map(Some) }
     }
 
     /// Compares what the log holds below an offset with what the slow store does. Where the bucket took over from replicas it says nothing of
     /// earlier leaderships, and this replica may not have followed them.
-    async fn compare_older(&self, below: Offset) -> Result<Older, String> {
-        let log = &self.partition.log;
+    async fn compare_older(&self, below: Offset) -> Result<Older, WalRecoveryError> {
+        let log = self.partition.log();
         if below <= log.start().max(self.record.log_start) || !self.partition.is_tiered() {
             return Ok(Older::Agree);
         }
         if log.latest_epoch() >= self.record.runs.first().map(|run| run.leader_epoch) {
             // Whoever has a record of the first of these leaderships followed it, and agrees with it below: the store may be away.
-            let is_known = self.of_store(|| self.partition.tier.borrow().is_complete().then_some(()));
-            is_known.await?.ok_or_else(|| "it is not known which segments the slow store has".to_owned())?;
-            return Ok(if self.partition.has_left_tier(below) { Older::Deleted } else { Older::Agree });
+            let is_known = self.of_store(|| self.wal.tiered.is_metadata_complete(self.partition).then_some(()));
+            is_known.await?.ok_or(WalRecoveryError::RemoteMetadataIncomplete)?;
+            return Ok(if self.wal.tiered.is_deleted_below(self.partition, below) {
+                Older::Deleted
+            } else {
+                Older::Agree
+            });
         }
         let anew = self.behind_store(log.start(), below).await?;
         Ok(match anew {
@@ -465,37 +473,37 @@ impl Opening<'_> {
     }
 
     fn tell_lost(&self, from: Offset, to: Offset) {
-        let Partition { topic, key, .. } = &**self.partition;
+        let (topic, key) = (self.partition.topic(), self.partition.key());
         warn!(topic, partition = %key.partition, %from, %to, "elected uncleanly: the bucket lacks these records, they are lost");
     }
 
-    async fn cut(&self, cut: Cut) -> Result<(), String> {
-        let Partition { log, topic, key, .. } = &**self.partition;
+    async fn truncate(&self, cut: Cut, initial_state: Option<Box<Anew>>) -> Result<(), WalRecoveryError> {
+        let (log, topic, key) = (self.partition.log(), self.partition.topic(), self.partition.key());
         if matches!(cut, Cut::To(_)) && is_planted(Planted::ForeignTailKept) {
             return Ok(());
         }
         info!(topic, partition = %key.partition, end = %log.appended(), ?cut, "cutting to what the bucket holds");
-        self.partition.cut_to_runs(self.shard, cut).await.map_err(|error| error.to_string())
+        Ok(self.partition.truncate_for_recovery(&self.wal.replicas, cut, initial_state).await?)
     }
 
-    fn check(&self) -> Result<(), String> {
-        if self.goes_on() { Ok(()) } else { Err("it leads no longer".to_owned()) }
+    fn check(&self) -> Result<(), WalRecoveryError> {
+        if self.goes_on() { Ok(()) } else { Err(WalRecoveryError::NotLeader) }
     }
 
     /// Below which number objects of the last run's stream may be deleted.
     fn floor(&self) -> u64 {
         let stream = self.record.runs.last().map(|run| (run.broker, run.broker_epoch));
-        self.shard.with_image(|image| stream.and_then(|stream| image.floors.get(&stream)).copied().unwrap_or(0))
+        self.wal.replicas.with_image(|image| stream.and_then(|stream| image.floors.get(&stream)).copied().unwrap_or(0))
     }
 
-    async fn place(&self) -> Result<RunPlace, String> {
+    async fn place(&self) -> Result<RunPlace, WalRecoveryError> {
         // Ranges of this generation are the run's; those of earlier ones are not.
-        let (key, before) = (self.partition.key, self.partition.generation.get().saturating_sub(1));
-        let asked = from_combiner(self.shard, |reply| CombinerMessage::BeginRun { key, generation: before, reply });
+        let (key, before) = (self.partition.key(), self.partition.generation().saturating_sub(1));
+        let asked = self.wal.slice_reader.request(|reply| CombinerMessage::BeginRun { key, generation: before, reply });
         self.unless_over(asked).await?
     }
 
-    async fn unless_over<T>(&self, asked: impl Future<Output = T>) -> Result<T, String> {
+    async fn unless_over<T>(&self, asked: impl Future<Output = T>) -> Result<T, WalRecoveryError> {
         let over = async {
             while self.goes_on() {
                 sleep(OPENING_RETRY / 4).await;
@@ -503,7 +511,7 @@ impl Opening<'_> {
         };
         match either(asked, over).await {
             Either::Left(answer) => Ok(answer),
-            Either::Right(()) => Err("it leads no longer".to_owned()),
+            Either::Right(()) => Err(WalRecoveryError::NotLeader),
         }
     }
 }

@@ -37,7 +37,7 @@ use crate::remote_wal::combiner::{Combiner, Matter};
 /// Bytes of a checkpoint that say how logs stood, all together. At the bound logs are left out: whoever takes one of these over without it
 /// reads all of it before it serves.
 const CHECKPOINT_LOGS_BYTES: usize = 4 << 20;
-const _: () = assert!(super::leader::LOG_STATE_BYTES <= CHECKPOINT_LOGS_BYTES);
+const _: () = assert!(crate::partition::object_ack::LOG_STATE_BYTES <= CHECKPOINT_LOGS_BYTES);
 
 /// See `GAPLESS_RETRY`. Whoever waits for acks=all gets them no later than this once the bucket works.
 const GAPLESS_RETRY_MAX: Duration = Duration::from_secs(2);

@@ -7,11 +7,9 @@
 //! Invariant: ranges are lent in the order of their offsets from the start of the run on, each once; what memory no longer holds is read from
 //! the disk again.
 
-use std::fmt::Display;
 use std::rc::Rc;
 
-use sakia_io::{Class, spawn};
-use sakia_log::{AtLeastOne, Lent};
+use sakia_log::Lent;
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_protocol::batch::{ScanEnd, scan};
@@ -19,7 +17,7 @@ use sakia_protocol::ids::Offset;
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::stream_checkpoint::LogState;
 use sakia_replication::{AckRule, AckSwitch, Goal, IndexedSlice, LeaderState, Progressed, UploadProgress};
-use tracing::{error, info};
+use tracing::info;
 
 use crate::partition::leader::LEND_BYTES_MAX;
 use crate::partition::{Partition, Role, clock};
@@ -139,13 +137,13 @@ impl Partition {
 
     /// Takes a switch of `remote.wal.ack` a step on. Rule: R19.
     pub(crate) fn switch_ack(self: &Rc<Self>, shard: &Rc<ReplicaManager>, leader: &mut LeaderState) {
-        if self.awaits_run.get() {
-            // A run that is closed before it was seen would be waited for as long as this broker leads.
-            return;
-        }
         let (to, run) = (self.settings().wal_ack, self.run.get());
         // Runs are forgotten when replicas take over, and with them what the disk lacks.
         if to == WalAck::Replica && (run.is_none() || self.log.lacks_older()) {
+            return;
+        }
+        if shard.wal_hooks.is_epoch_pending(&self.key) {
+            // If a WAL epoch were closed before its requester saw it, the requester would wait for it forever.
             return;
         }
         let record_of = |image: &Image| image.partition(&self.key).cloned().map(Box::new);
@@ -154,7 +152,7 @@ impl Partition {
             None if to == WalAck::Object && run.is_none() => {
                 let record = shard.with_image(record_of);
                 if let Some(record) = record.filter(|record| record.leader_epoch == leader.leader_epoch()) {
-                    self.open_run_beside(shard, record);
+                    shard.wal_hooks.open_epoch(self, record);
                 }
             }
             None => {}
@@ -180,7 +178,7 @@ impl Partition {
         match run.state {
             RunState::CatchingUp | RunState::Levelling(_) if self.lacks_cold(run) => {
                 self.run.set(Some(InRun { state: RunState::CatchingUp, ..run }));
-                self.lend_from_disk(shard);
+                shard.wal_hooks.upload_from_disk(self);
             }
             RunState::CatchingUp => self.begin_levelling(shard, run),
             RunState::Levelling(_) | RunState::Open | RunState::Ending => {}
@@ -242,21 +240,23 @@ impl Partition {
     /// Lends what the bucket lacks. What finds no room goes on when something stands there, or at the next look.
     pub(crate) fn lend_run(self: &Rc<Self>, shard: &Rc<ReplicaManager>) {
         while let Some(run) = self.present_run().filter(|run| run.lent < self.log.appended()) {
-            let Some(lent) = self.log.lend(run.lent, LEND_BYTES_MAX) else { return self.lend_from_disk(shard) };
-            if self.lend_in_run(shard, lent, shard.settings.wal.queue_bytes) == Room::None {
+            let Some(lent) = self.log.lend(run.lent, LEND_BYTES_MAX) else {
+                return shard.wal_hooks.upload_from_disk(self);
+            };
+            if self.lend_in_run(shard, lent, shard.settings.wal.queue_bytes) == QueueSpace::Blocked {
                 return;
             }
         }
     }
 
     /// Lends a range if no more than `queue_bytes` wait then.
-    fn lend_in_run(&self, shard: &ReplicaManager, lent: Lent, queue_bytes: usize) -> Room {
+    fn lend_in_run(&self, shard: &ReplicaManager, lent: Lent, queue_bytes: usize) -> QueueSpace {
         let role = self.role.borrow();
-        let (Role::Leader(leader), Some(run)) = (&*role, self.unended_run()) else { return Room::None };
+        let (Role::Leader(leader), Some(run)) = (&*role, self.unended_run()) else { return QueueSpace::Blocked };
         let is_next = lent.base == run.lent || is_planted(Planted::ForeignTailKept);
         assert!(is_next, "ranges of a run lie end to end: {} after {}", lent.base, run.lent);
         if !shard.bucket.take_room(lent.bytes.len(), run.awaited, queue_bytes) {
-            return Room::None;
+            return QueueSpace::Blocked;
         }
         self.run.set(Some(InRun { lent: lent.next, awaited: run.awaited + lent.bytes.len(), ..run }));
         // Followers wait for references only as long as for those of other topics.
@@ -264,81 +264,54 @@ impl Partition {
             upload.lend(lent.next, clock());
         }
         shard.outbox.lend_gapless(self.ready_range(shard, leader, lent));
-        Room::Taken
+        QueueSpace::Available
     }
 
-    /// What the bucket lacks and memory no longer holds is read again, one piece after the other. It fills half of the queue, so that
-    /// nobody's acks=all is refused for it.
-    fn lend_from_disk(self: &Rc<Self>, shard: &Rc<ReplicaManager>) {
-        if self.reads_run.replace(true) {
-            return;
-        }
-        let (partition, shard, generation) = (self.clone(), shard.clone(), self.generation.get());
-        spawn(Class::Background, async move {
-            let mut room = Room::Taken;
-            while room == Room::Taken && partition.generation.get() == generation {
-                let Some(run) = partition.unended_run().filter(|run| partition.lacks_cold(*run)) else { break };
-                let from = run.lent.max(partition.log.local_start());
-                let read = partition.log.read(from, partition.log.stored(), LEND_BYTES_MAX, AtLeastOne::Yes).await;
-                if partition.generation.get() != generation
-                    || partition.run.get().is_none_or(|now| now.lent != run.lent)
-                {
-                    continue;
-                }
-                room = match read {
-                    Ok(read) => match partition.leave_out(read.base().unwrap_or(from)) {
-                        Room::Taken if read.is_empty() && run.lent == from => Room::None,
-                        Room::Taken => partition.lend_pieces(&shard, read.bytes),
-                        Room::None => Room::None,
-                    },
-                    Err(why) => {
-                        partition.tell_unread(&why);
-                        Room::None
-                    }
-                };
-            }
-            partition.reads_run.set(false);
-            if room == Room::Taken {
-                partition.mark_ready(&shard);
-            }
-        })
-        .detach();
+    /// Returns the next offset to enqueue in the current WAL epoch.
+    pub(crate) fn next_upload_offset(&self) -> Option<Offset> {
+        self.run.get().map(|run| run.lent)
+    }
+
+    /// Returns the next offset to enqueue if its records have to be read from disk.
+    pub(crate) fn next_cold_upload_offset(&self) -> Option<Offset> {
+        self.unended_run().filter(|run| self.lacks_cold(*run)).map(|run| run.lent)
     }
 
     /// Retention was faster: a run that nobody relies on yet begins where the log does now. Not while something before that is under way.
-    fn leave_out(&self, to: Offset) -> Room {
-        let Some(run) = self.run.get().filter(|run| run.lent < to) else { return Room::Taken };
+    pub(crate) fn skip_deleted_records(&self, to: Offset) -> QueueSpace {
+        let Some(run) = self.run.get().filter(|run| run.lent < to) else { return QueueSpace::Available };
         if run.state != RunState::CatchingUp || run.end != run.lent {
-            return Room::None;
+            return QueueSpace::Blocked;
         }
         self.run.set(Some(InRun { begins: to, lent: to, end: to, ..run }));
-        Room::Taken
+        QueueSpace::Available
     }
 
-    fn lend_pieces(&self, shard: &ReplicaManager, pieces: Vec<sakia_io::Lease>) -> Room {
-        for mut piece in pieces {
-            let end = scan(&piece).finish();
+    /// Enqueues batches that were read from disk. They fill at most half of the upload queue, so that they never cause
+    /// an `acks=all` write to be rejected.
+    ///
+    /// # Errors
+    /// How the scan ended, if a buffer does not consist of whole, valid batches.
+    pub(crate) fn enqueue_from_disk(
+        &self,
+        shard: &ReplicaManager,
+        buffers: Vec<sakia_io::Lease>,
+    ) -> Result<QueueSpace, ScanEnd> {
+        for mut buffer in buffers {
+            let end = scan(&buffer).finish();
             if end != ScanEnd::Complete {
-                self.tell_unread(&end);
-                return Room::None;
+                return Err(end);
             }
-            while !piece.is_empty() {
-                let lent = Lent::of(&piece, LEND_BYTES_MAX);
+            while !buffer.is_empty() {
+                let lent = Lent::of(&buffer, LEND_BYTES_MAX);
                 let len = lent.bytes.len();
-                if self.lend_in_run(shard, lent, shard.settings.wal.queue_bytes / 2) == Room::None {
-                    return Room::None;
+                if self.lend_in_run(shard, lent, shard.settings.wal.queue_bytes / 2) == QueueSpace::Blocked {
+                    return Ok(QueueSpace::Blocked);
                 }
-                piece = piece.slice(len..);
+                buffer = buffer.slice(len..);
             }
         }
-        Room::Taken
-    }
-
-    /// It is tried again at every look.
-    fn tell_unread(&self, why: &dyn Display) {
-        if let Some(times) = self.unread.more(1, clock()) {
-            error!(topic = self.topic, partition = %self.key.partition, times, "the bucket waits for bytes that cannot be read from this disk: {why}");
-        }
+        Ok(QueueSpace::Available)
     }
 
     /// Whether a slice holds what the log had long before: nobody who follows asks for it, and the index is for the newest.
@@ -377,9 +350,10 @@ impl Partition {
     }
 }
 
-/// Whether there was room for a range.
+/// Whether more ranges can be enqueued for upload.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Room {
-    Taken,
-    None,
+pub(crate) enum QueueSpace {
+    Available,
+    /// Uploading resumes when an object is durable, or at the next maintenance pass.
+    Blocked,
 }

@@ -1,0 +1,64 @@
+//! Uploads the records that a WAL epoch is missing and that are no longer in memory (R18).
+//!
+//! One task per partition reads the records from disk, one range at a time, and hands them to the partition, which
+//! enqueues them in offset order. The task stops when the upload queue is full or a read fails. The partition's
+//! periodic maintenance starts it again.
+
+use std::fmt::Display;
+use std::rc::Rc;
+
+use sakia_io::{Class, spawn};
+use sakia_log::AtLeastOne;
+use tracing::error;
+
+use crate::partition::leader::LEND_BYTES_MAX;
+use crate::partition::object_ack::QueueSpace;
+use crate::partition::{Partition, clock};
+use crate::remote_wal::service::{PartitionWalState, RemoteWal};
+
+/// Starts the upload task of a partition, unless it is already running.
+pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>) {
+    let state = wal.state_or_default(&partition);
+    if state.is_uploading_from_disk.replace(true) {
+        return;
+    }
+    let generation = partition.generation();
+    spawn(Class::Background, async move {
+        let log = partition.log();
+        let mut space = QueueSpace::Available;
+        while space == QueueSpace::Available && partition.generation() == generation {
+            let Some(next) = partition.next_cold_upload_offset() else { break };
+            let from = next.max(log.local_start());
+            let read = log.read(from, log.stored(), LEND_BYTES_MAX, AtLeastOne::Yes).await;
+            if partition.generation() != generation || partition.next_upload_offset() != Some(next) {
+                continue;
+            }
+            space = match read {
+                Ok(read) => match partition.skip_deleted_records(read.base().unwrap_or(from)) {
+                    QueueSpace::Available if read.is_empty() && next == from => QueueSpace::Blocked,
+                    QueueSpace::Available => partition
+                        .enqueue_from_disk(&wal.replicas, read.bytes)
+                        .unwrap_or_else(|corruption| read_failed(&state, &partition, &corruption)),
+                    QueueSpace::Blocked => QueueSpace::Blocked,
+                },
+                Err(error) => read_failed(&state, &partition, &error),
+            };
+        }
+        state.is_uploading_from_disk.set(false);
+        if space == QueueSpace::Available {
+            partition.mark_ready(&wal.replicas);
+        }
+    })
+    .detach();
+}
+
+/// Logs a failed read. The read is retried on every maintenance pass, so the message is rate-limited.
+fn read_failed(state: &PartitionWalState, partition: &Partition, error: &dyn Display) -> QueueSpace {
+    if let Some(failures) = state.disk_read_errors.record(1, clock()) {
+        error!(
+            topic = partition.topic(), partition = %partition.key().partition, failures, %error,
+            "failed to read records from disk for upload to the WAL"
+        );
+    }
+    QueueSpace::Blocked
+}

@@ -1,0 +1,136 @@
+//! [`RemoteWal`], the part of the remote WAL that runs on every shard.
+//!
+//! The service keeps its own state for each partition that needs some. That state lives until the partition is
+//! removed and survives role changes, because it describes tasks that may outlast a role. A task holds its own
+//! reference to the state, so it never touches the state of a later partition with the same key.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use sakia_io::LogRateLimiter;
+use sakia_io::sync::semaphore::Room;
+use sakia_metadata::image::PartitionImage;
+use sakia_protocol::ids::{LeaderEpoch, PartitionKey};
+use sakia_replication::IndexedSlice;
+
+use super::metadata_topic::writer;
+use super::object_ack::backfill::{self, Backfill};
+use super::object_ack::{disk_upload, log_start, recovery};
+use super::slice_reader::SliceReader;
+use super::tiered_view::TieredView;
+use super::unclean_recovery;
+use crate::messages::ReadResult;
+use crate::partition::Partition;
+use crate::partition::wal_hooks::{BackfillReader, LeaderRecoveryHandler, LogStartCommit, WalWriter};
+use crate::replica_manager::ReplicaManager;
+use crate::tiered_storage::batches::Wanted;
+
+/// The remote WAL service of one shard.
+pub struct RemoteWal {
+    pub(super) replicas: Rc<ReplicaManager>,
+    pub(super) tiered: TieredView,
+    pub(super) slice_reader: SliceReader,
+    /// Limits how many logs are backfilled at once.
+    pub(super) backfill_permits: Rc<Room>,
+    /// Whether a task is expiring WAL epochs. The next retention pass does not start a second one.
+    pub(super) is_expiring_epochs: Cell<bool>,
+    partitions: RefCell<BTreeMap<PartitionKey, Rc<PartitionWalState>>>,
+}
+
+/// The service's state for one partition.
+#[derive(Default)]
+pub(super) struct PartitionWalState {
+    /// Whether a task is opening a WAL epoch in the middle of a leadership.
+    pub(super) is_opening_epoch: Cell<bool>,
+    /// Whether a WAL epoch has been requested and its requester has not seen it in the metadata image yet.
+    pub(super) is_epoch_pending: Cell<bool>,
+    /// Whether a task is reading records from disk in order to upload them.
+    pub(super) is_uploading_from_disk: Cell<bool>,
+    /// Limits the log messages about failures of those reads.
+    pub(super) disk_read_errors: LogRateLimiter,
+    /// The leader epoch for which unclean recovery has finished.
+    pub(super) recovered_epoch: Cell<Option<LeaderEpoch>>,
+    /// The backfill in progress.
+    pub(super) backfill: RefCell<Option<Backfill>>,
+}
+
+impl RemoteWal {
+    /// Creates the service and connects it to the partitions of `replicas`.
+    pub(crate) fn new(replicas: Rc<ReplicaManager>) -> Rc<Self> {
+        let service = Rc::new(Self {
+            tiered: TieredView::new(replicas.clone()),
+            slice_reader: SliceReader::new(replicas.addresses.combiner.clone()),
+            backfill_permits: Room::new(backfill::MAX_CONCURRENT_BACKFILLS),
+            is_expiring_epochs: Cell::default(),
+            partitions: RefCell::default(),
+            replicas,
+        });
+        service.replicas.wal_hooks.install(&service);
+        service
+    }
+
+    /// Returns the state of a partition, if it has any.
+    pub(super) fn state(&self, key: &PartitionKey) -> Option<Rc<PartitionWalState>> {
+        self.partitions.borrow().get(key).cloned()
+    }
+
+    /// Returns the state of a partition that has not been removed, and creates the state on first use.
+    pub(super) fn state_or_default(&self, partition: &Partition) -> Rc<PartitionWalState> {
+        self.partitions.borrow_mut().entry(partition.key()).or_default().clone()
+    }
+}
+
+impl WalWriter for RemoteWal {
+    fn is_epoch_pending(&self, key: &PartitionKey) -> bool {
+        self.state(key).is_some_and(|state| state.is_epoch_pending.get())
+    }
+
+    fn open_epoch(self: Rc<Self>, partition: &Rc<Partition>, record: Box<PartitionImage>) {
+        recovery::open_epoch_while_leading(self, partition.clone(), record);
+    }
+
+    fn upload_from_disk(self: Rc<Self>, partition: &Rc<Partition>) {
+        disk_upload::start(self, partition.clone());
+    }
+
+    fn commit_log_start(self: Rc<Self>, partition: &Rc<Partition>) -> LogStartCommit {
+        Box::pin(log_start::commit(self, partition.clone()))
+    }
+
+    fn slices_discarded(&self, slices: Vec<IndexedSlice>) {
+        writer::report_discarded(&self.replicas, slices);
+    }
+
+    fn retention_applied(self: Rc<Self>) {
+        log_start::expire_epochs(self);
+    }
+
+    fn partition_removed(&self, key: &PartitionKey) {
+        self.partitions.borrow_mut().remove(key);
+    }
+}
+
+impl BackfillReader for RemoteWal {
+    fn start_backfill(self: Rc<Self>, partition: &Rc<Partition>) {
+        backfill::start(self, partition.clone());
+    }
+
+    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, wanted: Wanted) -> ReadResult {
+        backfill::read(&self, partition, row, wanted)
+    }
+}
+
+impl LeaderRecoveryHandler for RemoteWal {
+    fn needs_recovery(&self, partition: &Partition, record: &PartitionImage) -> bool {
+        recovery::is_needed(record) || unclean_recovery::is_needed(self, partition, record)
+    }
+
+    fn start_recovery(self: Rc<Self>, partition: &Rc<Partition>, record: Box<PartitionImage>) {
+        if recovery::is_needed(&record) {
+            recovery::start(self, partition.clone(), record);
+        } else {
+            unclean_recovery::start(self, partition.clone(), record);
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Reads WAL slices on behalf of a shard, for leader recovery and backfill.
+//!
+//! The combiner thread performs the object store requests. This module limits how many slices a shard has in flight
+//! and appends recovered slices to their log in offset order.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use sakia_io::sync::semaphore::{Held, Room};
+use sakia_io::{Class, Reply, Sender, Task, oneshot, sleep, spawn};
+use sakia_log::LogError;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::Offset;
+use sakia_remote::continuation::PlacedSlice;
+use sakia_remote::history::Hole;
+use sakia_remote::object::SliceHeader;
+
+use crate::messages::{CombinerMessage, SliceError};
+use crate::partition::Partition;
+use crate::partition::recovery::{RecoveredAppendError, WRITE_POLL_INTERVAL};
+
+/// The most slices that a shard is reading or has read without appending them yet. A slice holds at most
+/// `LEND_BYTES_MAX` bytes plus one batch.
+const MAX_SLICES_IN_FLIGHT: usize = 64;
+
+/// The most slices that one partition reads ahead.
+pub(super) const READ_AHEAD_SLICES: usize = 16;
+
+/// Why an attempt to recover or backfill a log from the remote WAL failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WalRecoveryError {
+    #[error("this broker is no longer the leader")]
+    NotLeader,
+    #[error("recovery timed out")]
+    TimedOut,
+    #[error("the broker is shutting down")]
+    ShuttingDown,
+    /// The WAL could not be scanned, or it is missing required objects.
+    #[error("{0}")]
+    Scan(String),
+    #[error(transparent)]
+    Slice(#[from] SliceError),
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error(transparent)]
+    Append(#[from] RecoveredAppendError),
+    #[error("the controller rejected the WAL epoch: {}", .0.name())]
+    EpochRejected(ErrorCode),
+    #[error("a WAL checkpoint is corrupt: {0}")]
+    CorruptCheckpoint(Box<dyn std::error::Error>),
+    #[error("no remote segment metadata for the records below offset {0}")]
+    RemoteSegmentUnknown(Offset),
+    #[error("the remote segment metadata has not been read completely")]
+    RemoteMetadataIncomplete,
+    #[error("no WAL object holds the missing records")]
+    RecordsNotFound,
+    #[error("no batch of the WAL slice ends at offset {0}")]
+    NoBatchBoundary(Offset),
+}
+
+/// A slice whose object is missing or corrupt.
+pub(super) struct LostSlice {
+    /// The offsets that the slice held.
+    pub(super) offsets: Hole,
+    pub(super) error: SliceError,
+}
+
+/// A shard's access to the WAL objects.
+#[derive(Clone)]
+pub(super) struct SliceReader {
+    combiner: Option<Sender<CombinerMessage>>,
+    permits: Rc<Room>,
+}
+
+impl SliceReader {
+    pub(super) fn new(combiner: Option<Sender<CombinerMessage>>) -> Self {
+        Self { combiner, permits: Room::new(MAX_SLICES_IN_FLIGHT) }
+    }
+
+    /// Sends a request to the combiner thread and waits for the response.
+    ///
+    /// # Errors
+    /// [`WalRecoveryError::ShuttingDown`] if the combiner thread has stopped.
+    pub(super) async fn request<T: Send>(
+        &self,
+        message: impl FnOnce(Reply<T>) -> CombinerMessage,
+    ) -> Result<T, WalRecoveryError> {
+        let combiner = self.combiner.as_ref().ok_or(WalRecoveryError::ShuttingDown)?;
+        let (reply, response) = oneshot();
+        combiner.send(message(reply)).await.map_err(|_| WalRecoveryError::ShuttingDown)?;
+        response.await.ok_or(WalRecoveryError::ShuttingDown)
+    }
+
+    /// Starts reading a slice. The caller keeps the returned permit until it has consumed the bytes.
+    ///
+    /// Permits are granted in request order, so the next slice that each partition needs is always being read.
+    pub(super) fn spawn_read(&self, slice: PlacedSlice) -> Task<Result<(Bytes, Held), SliceError>> {
+        let reader = self.clone();
+        spawn(Class::Foreground, async move {
+            let permit = reader.permits.take_one().await;
+            let response = reader.request(|reply| CombinerMessage::ReadSlice { slice, reply }).await;
+            let bytes = response.unwrap_or_else(|error| Err(SliceError::Unanswered(error.to_string())))?;
+            Ok((bytes, permit))
+        })
+    }
+
+    /// Reads `slices` concurrently and appends, in order, the batches that the log does not hold yet.
+    ///
+    /// Stops before the first slice that is lost, and returns that slice.
+    ///
+    /// # Errors
+    /// The error of `check`, which is called before every step, or the error of a read or an append.
+    pub(super) async fn append_slices(
+        &self,
+        partition: &Partition,
+        slices: Vec<PlacedSlice>,
+        check: &impl Fn() -> Result<(), WalRecoveryError>,
+    ) -> Result<Option<LostSlice>, WalRecoveryError> {
+        let mut slices = slices.into_iter();
+        let mut reads = VecDeque::new();
+        loop {
+            let free = READ_AHEAD_SLICES - reads.len();
+            reads.extend(slices.by_ref().take(free).map(|slice| (slice.header, self.spawn_read(slice))));
+            let Some((header, read)) = reads.pop_front() else { return Ok(None) };
+            check()?;
+            let (bytes, _permit) = match read.await {
+                Ok(read) => read,
+                Err(error @ SliceError::Lost(_)) => {
+                    return Ok(Some(LostSlice { offsets: Hole { from: header.base, to: header.next }, error }));
+                }
+                Err(error @ SliceError::Unanswered(_)) => return Err(error.into()),
+            };
+            append_slice(partition, &bytes, &header, check).await?;
+        }
+    }
+}
+
+/// Appends one slice, and waits for the log's writer whenever memory is full.
+async fn append_slice(
+    partition: &Partition,
+    bytes: &Bytes,
+    header: &SliceHeader,
+    check: &impl Fn() -> Result<(), WalRecoveryError>,
+) -> Result<(), WalRecoveryError> {
+    partition.counters().wal_bytes_in.add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
+    loop {
+        check()?;
+        if partition.log().appended() >= header.next {
+            return Ok(());
+        }
+        match partition.append_recovered(bytes, header.leader_epoch) {
+            Err(RecoveredAppendError::Log(LogError::Busy(_))) => sleep(WRITE_POLL_INTERVAL).await,
+            result => result?,
+        }
+    }
+}
