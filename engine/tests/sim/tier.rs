@@ -327,7 +327,10 @@ fn a_leader_does_not_say_where_the_store_ends_before_it_has_read_the_events() {
     let specials = [LATEST_TIERED, EARLIEST_PENDING_UPLOAD];
     let before = specials.map(|special| rig.offset(special));
     let leader = checks::leader_of(&rig.cluster, &rig.place);
-    // Only the one that dies last may lead the metadata topic.
+    // Without eligible leader replicas, only the broker that dies last may lead the metadata topic.
+    let kafka = Kafka::new("admin", &rig.cluster.hosts());
+    let altering = async move { kafka.alter_topic(TIER_METADATA_TOPIC, "min.insync.replicas", "1").await };
+    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, altering).expect("the config is accepted");
     for broker in [leader, 1 - leader] {
         rig.cluster.crash_broker(broker, Crash::Kill);
         rig.cluster.world.run_for(3 * SECOND);
