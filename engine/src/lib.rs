@@ -7,7 +7,6 @@ pub mod api;
 pub mod cluster;
 pub mod coordinators;
 pub mod counters;
-pub mod messages;
 pub mod partition;
 pub mod placement;
 pub mod remote_wal;

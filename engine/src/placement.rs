@@ -21,6 +21,11 @@ impl Placement {
         Self { shards }
     }
 
+    #[must_use]
+    pub fn shard_count(&self) -> usize {
+        self.shards
+    }
+
     /// The owner of a partition.
     #[must_use]
     pub fn owner(&self, key: &PartitionKey) -> ShardId {

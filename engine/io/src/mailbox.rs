@@ -5,6 +5,8 @@
 //!
 //! Each call takes the lock once, or twice if it waits. Nothing is allocated once the queue has grown to its working
 //! size.
+//!
+//! [`Sender::map`] lets several modules send their own message types into one mailbox, in one order.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,7 +14,7 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-pub struct Sender<T>(Arc<Shared<T>>);
+pub struct Sender<T>(Arc<dyn Port<T>>);
 pub struct Receiver<T>(Arc<Shared<T>>);
 
 #[derive(PartialEq, Eq, thiserror::Error)]
@@ -73,7 +75,7 @@ struct State<T> {
     /// Senders that are waiting for capacity, in FIFO order, each with its ticket.
     waiting: VecDeque<(u64, Waker)>,
     next_ticket: u64,
-    senders: usize,
+    senders_gone: bool,
     receiver_gone: bool,
 }
 
@@ -81,23 +83,24 @@ struct State<T> {
 ///
 /// # Panics
 /// Panics if `capacity` is zero.
-pub fn mailbox<T: Send>(bound: usize) -> (Sender<T>, Receiver<T>) {
+pub fn mailbox<T: Send + 'static>(bound: usize) -> (Sender<T>, Receiver<T>) {
     assert!(bound > 0, "mailbox capacity must be greater than zero");
     let state = State {
         values: VecDeque::new(),
         receiver: None,
         waiting: VecDeque::new(),
         next_ticket: 0,
-        senders: 1,
+        senders_gone: false,
         receiver_gone: false,
     };
     let shared = Arc::new(Shared { bound, state: Mutex::new(state) });
-    (Sender(Arc::clone(&shared)), Receiver(shared))
+    (Sender(Arc::new(Direct(Arc::clone(&shared)))), Receiver(shared))
 }
 
 impl<T> Shared<T> {
     fn locked(&self) -> MutexGuard<'_, State<T>> {
-        // No caller code runs under this lock, so poisoning is ignored.
+        // The only caller code that runs under this lock is the conversion of a mapped sender, and it runs before the
+        // state changes, so poisoning is ignored.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -123,7 +126,152 @@ impl<T> Shared<T> {
     }
 }
 
+/// The sending side of a mailbox, as seen by senders of `T`.
+///
+/// Values are passed as closures that are called only if the mailbox accepts the value. This lets [`Mapped`] convert a
+/// value without having to convert it back when the mailbox is full or closed.
+trait Port<T>: Send + Sync {
+    fn try_put(&self, value: &mut dyn FnMut() -> T, rouse: Rouse) -> Result<(), TrySendError<()>>;
+
+    /// Polls a waiting send. `ticket` identifies its place in the wait list between polls.
+    fn poll_put(
+        &self,
+        cx: &mut Context<'_>,
+        ticket: &mut Option<u64>,
+        value: &mut dyn FnMut() -> T,
+    ) -> Poll<Result<(), Closed<()>>>;
+
+    fn control(&self) -> &dyn PortControl;
+}
+
+/// The operations of a [`Port`] that do not depend on the value type.
+trait PortControl {
+    /// Removes a cancelled send from the wait list.
+    fn cancel(&self, ticket: u64);
+    fn wake_receiver(&self);
+    fn queued(&self) -> usize;
+}
+
+/// The port that all senders of a mailbox share. Dropping it closes the mailbox.
+struct Direct<T>(Arc<Shared<T>>);
+
+/// A port that converts each value and passes it to another sender.
+struct Mapped<T, U> {
+    inner: Sender<T>,
+    wrap: fn(U) -> T,
+}
+
+impl<T: Send> Port<T> for Direct<T> {
+    fn try_put(&self, value: &mut dyn FnMut() -> T, rouse: Rouse) -> Result<(), TrySendError<()>> {
+        let state = self.0.locked();
+        if state.receiver_gone {
+            return Err(TrySendError::Closed(()));
+        }
+        if state.values.len() >= self.0.bound {
+            return Err(TrySendError::Full(()));
+        }
+        self.0.put(state, value(), rouse);
+        Ok(())
+    }
+
+    fn poll_put(
+        &self,
+        cx: &mut Context<'_>,
+        ticket: &mut Option<u64>,
+        value: &mut dyn FnMut() -> T,
+    ) -> Poll<Result<(), Closed<()>>> {
+        let mut state = self.0.locked();
+        if state.receiver_gone {
+            *ticket = None;
+            return Poll::Ready(Err(Closed(())));
+        }
+        // A sender may proceed if it was woken (its ticket has left the wait list), or if it is new and no other sender
+        // is waiting.
+        let at = ticket.and_then(|ticket| state.waiting.iter().position(|(other, _)| *other == ticket));
+        let is_turn = if ticket.is_some() { at.is_none() } else { state.waiting.is_empty() };
+        if is_turn && state.values.len() < self.0.bound {
+            *ticket = None;
+            self.0.put(state, value(), Rouse::Yes);
+            // More than one slot may have been freed, so pass the wakeup on.
+            self.0.wake_sender();
+            return Poll::Ready(Ok(()));
+        }
+        match (at, *ticket) {
+            (Some(at), _) => state.waiting[at].1.clone_from(cx.waker()),
+            (None, Some(ticket)) => state.waiting.push_front((ticket, cx.waker().clone())),
+            (None, None) => {
+                let next = state.next_ticket;
+                state.next_ticket += 1;
+                state.waiting.push_back((next, cx.waker().clone()));
+                *ticket = Some(next);
+            }
+        }
+        Poll::Pending
+    }
+
+    fn control(&self) -> &dyn PortControl {
+        self
+    }
+}
+
+impl<T> PortControl for Direct<T> {
+    fn cancel(&self, ticket: u64) {
+        self.0.locked().waiting.retain(|(other, _)| *other != ticket);
+        // This sender may have been woken for a slot that it will not use, so pass the wakeup on.
+        self.0.wake_sender();
+    }
+
+    fn wake_receiver(&self) {
+        let receiver = self.0.locked().receiver.take();
+        if let Some(receiver) = receiver {
+            receiver.wake();
+        }
+    }
+
+    fn queued(&self) -> usize {
+        self.0.locked().values.len()
+    }
+}
+
+impl<T> Drop for Direct<T> {
+    fn drop(&mut self) {
+        self.0.locked().senders_gone = true;
+        self.wake_receiver();
+    }
+}
+
+impl<T, U> Port<U> for Mapped<T, U> {
+    fn try_put(&self, value: &mut dyn FnMut() -> U, rouse: Rouse) -> Result<(), TrySendError<()>> {
+        self.inner.0.try_put(&mut || (self.wrap)(value()), rouse)
+    }
+
+    fn poll_put(
+        &self,
+        cx: &mut Context<'_>,
+        ticket: &mut Option<u64>,
+        value: &mut dyn FnMut() -> U,
+    ) -> Poll<Result<(), Closed<()>>> {
+        self.inner.0.poll_put(cx, ticket, &mut || (self.wrap)(value()))
+    }
+
+    fn control(&self) -> &dyn PortControl {
+        self.inner.0.control()
+    }
+}
+
 impl<T: Send> Sender<T> {
+    /// Returns a sender of `U` into the same mailbox.
+    ///
+    /// `wrap` is applied only after the mailbox has accepted a value, so a failed send returns the original `U`. It runs
+    /// under the mailbox's lock and is meant to be an enum constructor. Sending through the result does not allocate.
+    #[must_use]
+    pub fn map<U: 'static>(&self, wrap: fn(U) -> T) -> Sender<U>
+    where
+        T: 'static,
+    {
+        Sender(Arc::new(Mapped { inner: self.clone(), wrap }))
+    }
+
     /// Sends a value without waiting.
     ///
     /// # Errors
@@ -143,23 +291,17 @@ impl<T: Send> Sender<T> {
     }
 
     fn try_put(&self, value: T, rouse: Rouse) -> Result<(), TrySendError<T>> {
-        let state = self.0.locked();
-        if state.receiver_gone {
-            return Err(TrySendError::Closed(value));
-        }
-        if state.values.len() >= self.0.bound {
-            return Err(TrySendError::Full(value));
-        }
-        self.0.put(state, value, rouse);
-        Ok(())
+        let mut value = Some(value);
+        let mut take = || value.take().expect("a value is either sent or returned");
+        self.0.try_put(&mut take, rouse).map_err(|error| match error {
+            TrySendError::Full(()) => TrySendError::Full(take()),
+            TrySendError::Closed(()) => TrySendError::Closed(take()),
+        })
     }
 
     /// Wakes the receiver if it is waiting, so that it sees values from `try_send_without_wake`.
     pub fn rouse(&self) {
-        let receiver = self.0.locked().receiver.take();
-        if let Some(receiver) = receiver {
-            receiver.wake();
-        }
+        self.0.control().wake_receiver();
     }
 
     /// Sends a value, waiting for capacity. If the future is dropped before it completes, the value is not sent.
@@ -167,13 +309,13 @@ impl<T: Send> Sender<T> {
     /// # Errors
     /// Returns the value if the receiver was dropped.
     pub async fn send(&self, value: T) -> Result<(), Closed<T>> {
-        let mut sending = Sending { shared: &self.0, value: Some(value), ticket: None };
+        let mut sending = Sending { port: &*self.0, value: Some(value), ticket: None };
         poll_fn(|cx| sending.poll(cx)).await
     }
 
     /// Returns the number of queued values.
     pub fn len(&self) -> usize {
-        self.0.locked().values.len()
+        self.0.control().queued()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -183,70 +325,29 @@ impl<T: Send> Sender<T> {
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Self {
-        self.0.locked().senders += 1;
         Sender(Arc::clone(&self.0))
-    }
-}
-
-impl<T> Drop for Sender<T> {
-    fn drop(&mut self) {
-        let receiver = {
-            let mut state = self.0.locked();
-            state.senders -= 1;
-            if state.senders == 0 { state.receiver.take() } else { None }
-        };
-        if let Some(receiver) = receiver {
-            receiver.wake();
-        }
     }
 }
 
 /// The state of a pending `send`.
 struct Sending<'a, T> {
-    shared: &'a Shared<T>,
+    port: &'a dyn Port<T>,
     value: Option<T>,
     ticket: Option<u64>,
 }
 
 impl<T> Sending<'_, T> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Closed<T>>> {
-        let mut state = self.shared.locked();
-        if state.receiver_gone {
-            self.ticket = None;
-            return Poll::Ready(Err(Closed(self.value.take().expect("send polled after completion"))));
-        }
-        // A sender may proceed if it was woken (its ticket has left the wait list), or if it is new and no other sender
-        // is waiting.
-        let at = self.ticket.and_then(|ticket| state.waiting.iter().position(|(other, _)| *other == ticket));
-        let is_turn = if self.ticket.is_some() { at.is_none() } else { state.waiting.is_empty() };
-        if is_turn && state.values.len() < self.shared.bound {
-            self.ticket = None;
-            let value = self.value.take().expect("send polled after completion");
-            self.shared.put(state, value, Rouse::Yes);
-            // More than one slot may have been freed, so pass the wakeup on.
-            self.shared.wake_sender();
-            return Poll::Ready(Ok(()));
-        }
-        match (at, self.ticket) {
-            (Some(at), _) => state.waiting[at].1.clone_from(cx.waker()),
-            (None, Some(ticket)) => state.waiting.push_front((ticket, cx.waker().clone())),
-            (None, None) => {
-                let ticket = state.next_ticket;
-                state.next_ticket += 1;
-                state.waiting.push_back((ticket, cx.waker().clone()));
-                self.ticket = Some(ticket);
-            }
-        }
-        Poll::Pending
+        let mut take = || self.value.take().expect("send polled after completion");
+        self.port.poll_put(cx, &mut self.ticket, &mut take).map_err(|Closed(())| Closed(take()))
     }
 }
 
 impl<T> Drop for Sending<'_, T> {
     fn drop(&mut self) {
-        let Some(ticket) = self.ticket else { return };
-        self.shared.locked().waiting.retain(|(other, _)| *other != ticket);
-        // This sender may have been woken for a slot that it will not use, so pass the wakeup on.
-        self.shared.wake_sender();
+        if let Some(ticket) = self.ticket {
+            self.port.control().cancel(ticket);
+        }
     }
 }
 
@@ -301,7 +402,7 @@ impl<T: Send> Receiver<T> {
         if let Some(taken) = take(&mut state.values) {
             return Poll::Ready(Some(taken));
         }
-        if state.senders == 0 {
+        if state.senders_gone {
             return Poll::Ready(None);
         }
         state.receiver = Some(cx.waker().clone());
@@ -320,5 +421,51 @@ impl<T> Drop for Receiver<T> {
         // Drop the values outside the lock, because a value's destructor may wake other tasks.
         drop(values);
         waiting.into_iter().for_each(|(_, waker)| waker.wake());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use super::*;
+
+    #[derive(PartialEq, Eq, Debug)]
+    enum Message {
+        Number(u32),
+        Text(String),
+    }
+
+    #[test]
+    fn mapped_senders_share_order_and_capacity_and_return_their_own_value() {
+        let (sender, mut receiver) = mailbox::<Message>(2);
+        let (numbers, texts) = (sender.map(Message::Number), sender.map(Message::Text));
+        numbers.try_send(1).unwrap();
+        texts.try_send("two".to_owned()).unwrap();
+        assert_eq!(numbers.try_send(3), Err(TrySendError::Full(3)));
+        assert_eq!(texts.len(), 2);
+
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut waiting = pin!(numbers.send(3));
+        assert!(waiting.as_mut().poll(&mut cx).is_pending());
+        assert_eq!(receiver.try_recv(), Some(Message::Number(1)));
+        assert_eq!(waiting.poll(&mut cx), Poll::Ready(Ok(())));
+        assert_eq!(receiver.try_recv(), Some(Message::Text("two".to_owned())));
+        assert_eq!(receiver.try_recv(), Some(Message::Number(3)));
+
+        drop(receiver);
+        assert_eq!(numbers.try_send(4), Err(TrySendError::Closed(4)));
+        assert_eq!(pin!(numbers.send(5)).poll(&mut cx), Poll::Ready(Err(Closed(5))));
+    }
+
+    #[test]
+    fn mapped_sender_keeps_the_mailbox_open() {
+        let (sender, mut receiver) = mailbox::<Message>(1);
+        let numbers = sender.map(Message::Number);
+        drop(sender);
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(pin!(receiver.recv()).poll(&mut cx).is_pending());
+        drop(numbers);
+        assert_eq!(pin!(receiver.recv()).poll(&mut cx), Poll::Ready(None));
     }
 }

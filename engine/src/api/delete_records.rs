@@ -15,9 +15,9 @@ use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::tier::TIER_METADATA_TOPIC;
 
 use super::metadata::INTERNAL_TOPICS;
-use super::{decode, partition_meant, respond, topic_meant};
-use crate::messages::{Refusal, ShardMessage};
-use crate::replica_manager::ReplicaManager;
+use super::{ApiContext, decode, partition_meant, respond, topic_meant};
+use crate::partition::messages::Refusal;
+use crate::replica_manager::messages::ReplicaMessage;
 
 /// How long a client may wait until every live replica has moved its log's start, whatever it asks for.
 const DELETE_RECORDS_MAX: Duration = Duration::from_mins(5);
@@ -28,7 +28,7 @@ const HIGH_WATERMARK: i64 = -1;
 /// A deletion that has begun, or why it cannot.
 type Deleting = Result<Answer<Result<Offset, Refusal>>, ErrorCode>;
 
-pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DeleteRecordsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -40,10 +40,10 @@ pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Respo
     for topic in body.topics {
         let mut rows = Vec::with_capacity(topic.partitions.len());
         for row in &topic.partitions {
-            let deleting = match find(&shard, &topic.name, row.partition_index) {
+            let deleting = match find(&context, &topic.name, row.partition_index) {
                 // Each may wait for minutes.
                 Ok(key) if !named.insert(key) => Err(ErrorCode::InvalidRequest),
-                Ok(key) => begin(&shard, key, row.offset, limit).await,
+                Ok(key) => begin(&context, key, row.offset, limit).await,
                 Err(code) => Err(code),
             };
             rows.push((row.partition_index, deleting));
@@ -67,23 +67,23 @@ pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Respo
     respond(&request, &DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() })
 }
 
-fn find(shard: &ReplicaManager, topic: &str, partition: i32) -> Result<PartitionKey, ErrorCode> {
+fn find(context: &ApiContext, topic: &str, partition: i32) -> Result<PartitionKey, ErrorCode> {
     if INTERNAL_TOPICS.contains(&topic) || topic == TIER_METADATA_TOPIC {
         return Err(ErrorCode::InvalidTopicException);
     }
-    let topic = topic_meant(shard, TopicRef::Name(topic))?;
+    let topic = topic_meant(context, TopicRef::Name(topic))?;
     partition_meant(&topic, partition)
 }
 
 /// Has the owner shard begin with one partition.
-async fn begin(shard: &Rc<ReplicaManager>, key: PartitionKey, offset: i64, limit: Duration) -> Deleting {
+async fn begin(context: &ApiContext, key: PartitionKey, offset: i64, limit: Duration) -> Deleting {
     let before = match offset {
         HIGH_WATERMARK => None,
         offset => Some(Offset::from_wire(offset).ok_or(ErrorCode::OffsetOutOfRange)?),
     };
     let (reply, answer) = oneshot();
-    let message = ShardMessage::DeleteRecords { key, before, limit, reply };
-    match shard.deliver(shard.placement.owner(&key), message).await {
+    let message = ReplicaMessage::DeleteRecords { key, before, limit, reply };
+    match context.replicas.deliver(context.replicas.placement.owner(&key), message).await {
         true => Ok(answer),
         false => Err(ErrorCode::NotLeaderOrFollower),
     }

@@ -9,14 +9,13 @@ use sakia_protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
 };
 
-use super::{decode, metadata, respond};
-use crate::replica_manager::ReplicaManager;
+use super::{ApiContext, decode, metadata, respond};
 
 const OPERATIONS_UNKNOWN: i32 = i32::MIN;
 /// Kafka's endpoint types: 1 brokers, 2 controllers.
 const ENDPOINT_BROKERS: i8 = 1;
 
-pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DescribeClusterRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -29,10 +28,10 @@ pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Respo
         };
         return respond(&request, &refused);
     }
-    let response = shard.with_image(|image| DescribeClusterResponse {
+    let response = context.replicas.with_image(|image| DescribeClusterResponse {
         endpoint_type: ENDPOINT_BROKERS,
         cluster_id: image.cluster_id.clone(),
-        controller_id: metadata::controller(&shard, image),
+        controller_id: metadata::controller(&context, image),
         brokers: image
             .brokers
             .iter()

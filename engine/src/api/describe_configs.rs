@@ -10,8 +10,7 @@ use sakia_protocol::messages::describe_configs::{
     DescribeConfigsResult,
 };
 
-use super::{decode, each_once, respond};
-use crate::replica_manager::ReplicaManager;
+use super::{ApiContext, decode, each_once, respond};
 
 // Kafka's resource types, sources and value types.
 const RESOURCE_TOPIC: i8 = 2;
@@ -20,20 +19,20 @@ const SOURCE_TOPIC: i8 = 1;
 const SOURCE_STATIC_BROKER: i8 = 4;
 const SOURCE_DEFAULT: i8 = 5;
 
-pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DescribeConfigsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
     let resources = each_once(body.resources, |resource| (resource.resource_type, resource.resource_name.clone()));
-    let results = resources.into_iter().map(|resource| describe(&shard, resource)).collect();
+    let results = resources.into_iter().map(|resource| describe(&context, resource)).collect();
     respond(&request, &DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() })
 }
 
-fn describe(shard: &ReplicaManager, resource: DescribeConfigsResource) -> DescribeConfigsResult {
+fn describe(context: &ApiContext, resource: DescribeConfigsResource) -> DescribeConfigsResult {
     let rows = match resource.resource_type {
-        RESOURCE_TOPIC => topic_rows(shard, &resource),
-        RESOURCE_BROKER => broker_rows(shard, &resource),
+        RESOURCE_TOPIC => topic_rows(context, &resource),
+        RESOURCE_BROKER => broker_rows(context, &resource),
         other => Err((ErrorCode::InvalidRequest, format!("resource type {other} has no settings here"))),
     };
     let (error_code, error_message, configs) = match rows {
@@ -51,11 +50,11 @@ fn describe(shard: &ReplicaManager, resource: DescribeConfigsResource) -> Descri
 
 type Rows = Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, String)>;
 
-fn topic_rows(shard: &ReplicaManager, resource: &DescribeConfigsResource) -> Rows {
+fn topic_rows(context: &ApiContext, resource: &DescribeConfigsResource) -> Rows {
     let name = &resource.resource_name;
-    let topic = shard.with_image(|image| image.topic_named(name).cloned());
+    let topic = context.replicas.with_image(|image| image.topic_named(name).cloned());
     let topic = topic.ok_or_else(|| (ErrorCode::UnknownTopicOrPartition, format!("no topic is named {name}")))?;
-    let settings = shard.topic_settings(&topic);
+    let settings = context.replicas.topic_settings(&topic);
     let asked = TOPIC.iter().filter(|setting| is_asked(resource, setting.name));
     let used = asked.filter_map(|setting| {
         let source = if topic.configs.contains_key(setting.name) { SOURCE_TOPIC } else { SOURCE_DEFAULT };
@@ -74,15 +73,15 @@ fn topic_rows(shard: &ReplicaManager, resource: &DescribeConfigsResource) -> Row
     Ok(used.chain(unused).collect())
 }
 
-fn broker_rows(shard: &ReplicaManager, resource: &DescribeConfigsResource) -> Rows {
-    let me = shard.settings.node_id.to_string();
+fn broker_rows(context: &ApiContext, resource: &DescribeConfigsResource) -> Rows {
+    let me = context.config.node_id.to_string();
     if !resource.resource_name.is_empty() && resource.resource_name != me {
         let message = format!("broker {} is another broker; ask it itself", resource.resource_name);
         return Err((ErrorCode::InvalidRequest, message));
     }
     let asked = BROKER.iter().filter(|setting| is_asked(resource, setting.name));
     Ok(asked
-        .map(|setting| match shard.settings.texts.get(setting.name) {
+        .map(|setting| match context.config.texts.get(setting.name) {
             Some(text) => result(setting, text.clone(), SOURCE_STATIC_BROKER),
             None => result(setting, setting.default.to_owned(), SOURCE_DEFAULT),
         })

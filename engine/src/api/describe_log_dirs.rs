@@ -10,19 +10,18 @@ use sakia_protocol::messages::describe_log_dirs::{
     DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 
-use super::{decode, respond};
-use crate::messages::{LogSize, ShardMessage};
+use super::{ApiContext, decode, respond};
 use crate::placement::ShardId;
-use crate::replica_manager::ReplicaManager;
+use crate::replica_manager::messages::{LogSize, ReplicaMessage};
 
-pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DescribeLogDirsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
     let wanted = body.topics.map(by_name);
     let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
-    for LogSize { topic, partition, bytes, lag } in sizes(&shard).await {
+    for LogSize { topic, partition, bytes, lag } in sizes(&context).await {
         let partition_index = partition.get();
         let is_named = |wanted: &Wanted| wanted.get(&topic).is_some_and(|rows| rows.contains(&partition_index));
         if wanted.as_ref().is_none_or(is_named) {
@@ -39,7 +38,7 @@ pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Respo
         DescribeLogDirsTopic { name, partitions }
     });
     let folder = DescribeLogDirsResult {
-        log_dir: shard.settings.folder.display().to_string(),
+        log_dir: context.config.folder.display().to_string(),
         topics: topics.collect(),
         ..DescribeLogDirsResult::default()
     };
@@ -58,11 +57,11 @@ fn by_name(topics: Vec<DescribableLogDirTopic>) -> Wanted {
 }
 
 /// Of all shards. One that has ended says nothing.
-async fn sizes(shard: &Rc<ReplicaManager>) -> Vec<LogSize> {
+async fn sizes(context: &ApiContext) -> Vec<LogSize> {
     let mut answers = Vec::new();
-    for number in 0..shard.addresses.shards.len() {
+    for number in 0..context.replicas.placement.shard_count() {
         let (reply, answer) = oneshot();
-        if shard.deliver(ShardId::new(number), ShardMessage::LogSizes { reply }).await {
+        if context.replicas.deliver(ShardId::new(number), ReplicaMessage::LogSizes { reply }).await {
             answers.push(answer);
         }
     }

@@ -16,18 +16,17 @@ use sakia_protocol::messages::describe_topic_partitions::{
 };
 
 use super::metadata::{INTERNAL_TOPICS, is_alive, live_leader};
-use super::{decode, respond};
-use crate::replica_manager::ReplicaManager;
+use super::{ApiContext, decode, respond};
 
 /// Partitions in one answer that describes topics (Kafka's default). The rest comes with the next ones.
 const PARTITIONS_PER_PAGE_MAX: usize = 2000;
 
-pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DescribeTopicPartitionsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
-    let response = shard.with_image(|image| page(image, &body));
+    let response = context.replicas.with_image(|image| page(image, &body));
     respond(&request, &response)
 }
 

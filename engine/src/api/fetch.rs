@@ -25,10 +25,10 @@ use sakia_protocol::fetch_view::{FetchView, Isolation};
 use sakia_protocol::ids::TopicId;
 use sakia_protocol::topic_ref::TopicRef;
 
-use super::{name_and_id, partition_meant, replica_fetch, topic_meant};
-use crate::messages::{ConsumerReader, FetchOrder, PartitionRead, ReadResult, Reader, ShardMessage, Waiting};
+use super::{ApiContext, name_and_id, partition_meant, replica_fetch, topic_meant};
+use crate::partition::messages::{ConsumerReader, PartitionRead, ReadResult, Waiting};
 use crate::placement::ShardId;
-use crate::replica_manager::ReplicaManager;
+use crate::replica_manager::messages::{FetchOrder, Reader, ReplicaMessage};
 
 /// Longest wait of a consumer's fetch, whatever it asks for.
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
@@ -69,11 +69,7 @@ pub(super) struct FetchingTopic {
     pub(super) rows: Vec<(usize, i32)>,
 }
 
-pub(super) fn start(
-    shard: Rc<ReplicaManager>,
-    request: Request,
-    state: super::ConnectionState,
-) -> LocalFuture<Response> {
+pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::ConnectionState) -> LocalFuture<Response> {
     Box::pin(async move {
         let mut view = FetchView::new();
         if let Err(error) = view.decode(&request.frame, request.body_start, request.api_version) {
@@ -87,12 +83,12 @@ pub(super) fn start(
         match view.replica() {
             Some(replica) => {
                 request.notes.replica();
-                replica_fetch::answer(shard, request, &state, &view, replica, fetching).await
+                replica_fetch::answer(context, request, &state, &view, replica, fetching).await
             }
             None => {
-                take_apart(&shard, &view, &mut fetching);
+                take_apart(&context, &view, &mut fetching);
                 let rack = Some(view.rack_id()).filter(|rack| !rack.is_empty()).map(Arc::from);
-                consumer(shard, request, fetching, rack).await
+                consumer(context, request, fetching, rack).await
             }
         }
     })
@@ -113,11 +109,11 @@ fn bounds(view: &FetchView) -> Fetching {
     }
 }
 
-fn take_apart(shard: &ReplicaManager, view: &FetchView, fetching: &mut Fetching) {
+fn take_apart(context: &ApiContext, view: &FetchView, fetching: &mut Fetching) {
     let mut row = 0;
     let mut named = BTreeSet::new();
     for topic in view.topics() {
-        let found = topic_meant(shard, topic.topic);
+        let found = topic_meant(context, topic.topic);
         let (name, id) = name_and_id(topic.topic);
         let mut rows = Vec::with_capacity(topic.partitions.len());
         for partition in topic.partitions {
@@ -153,26 +149,26 @@ fn take_apart(shard: &ReplicaManager, view: &FetchView, fetching: &mut Fetching)
 /// Once something of it is in the slow store alone, it waits for that as long as this broker says, and no more for the client's minimum
 /// (KIP-1018).
 async fn consumer(
-    shard: Rc<ReplicaManager>,
+    context: Rc<ApiContext>,
     request: Request,
     mut fetching: Fetching,
     rack: Option<Arc<str>>,
 ) -> Response {
     // Only reads of the slow store are charged to somebody.
-    let client_id = shard.tier.as_ref().and(request.client_id.as_deref()).map(Arc::from);
+    let client_id = request.client_id.as_deref().filter(|_| context.has_tiered_storage).map(Arc::from);
     let reader =
         Reader::Consumer(ConsumerReader { session: request.session, rack, client_id, isolation: fetching.isolation });
     let mut needs_tier = false;
     let asked = fetching.bytes_max;
     let wanted = fetching.reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(asked);
     loop {
-        let mut room = room(&shard, wanted, fetching.deadline).await;
+        let mut room = room(&context, wanted, fetching.deadline).await;
         let is_short = room.amount() < wanted;
         fetching.bytes_max = if is_short { room.amount() } else { asked };
         let waiter = Signal::new();
         let expired = now() >= fetching.deadline;
         let parked = (!expired).then(|| Waiting { session: request.session, signal: waiter.clone() });
-        let results = read_all(&shard, &fetching, &reader, parked).await;
+        let results = read_all(&context, &fetching, &reader, parked).await;
         let bytes: usize = results.iter().map(ReadResult::record_bytes).sum();
         let failed = !fetching.failed.is_empty()
             || results.iter().any(|row| {
@@ -184,43 +180,43 @@ async fn consumer(
         let awaits_tier = !failed && results.iter().any(|row| row.awaits_tier);
         if awaits_tier && !needs_tier {
             needs_tier = true;
-            fetching.deadline = now() + shard.settings.tier.fetch_wait_max;
+            fetching.deadline = now() + context.config.tier.fetch_wait_max;
             if expired {
                 // The client would not wait at all: now it does, and is woken.
                 continue;
             }
         } else if awaits_tier && expired {
-            shard.counters.tier_work.expired_fetches.increment();
+            context.counters.tier_work.expired_fetches.increment();
         }
         room.settle(bytes);
         // With less room than it asked for, waiting would not bring it to its minimum.
         let is_all = is_short || (needs_tier && !awaits_tier);
         if expired || failed || bytes >= fetching.bytes_min || (is_all && bytes > 0) {
             let heat = if results.iter().any(|row| row.is_from_tier) {
-                Heat::Cold(shard.right_of_way.clone())
+                Heat::Cold(context.replicas.right_of_way.clone())
             } else {
                 Heat::Hot
             };
-            return match write(&shard, &request, &fetching, results, None) {
+            return match write(&context, &request, &fetching, results, None) {
                 Response::Pieces(pieces) => Response::Roomy(pieces, room, heat),
                 other => other,
             };
         }
         drop((results, room));
-        let waiting = &shard.counters.waiting;
+        let waiting = &context.counters.waiting;
         let _waits = Waits::new(if awaits_tier { &waiting.tier_fetch } else { &waiting.fetch });
         let _ = request.wait_for(timeout(fetching.deadline - now(), waiter.wait())).await;
     }
 }
 
 /// Room for an answer, or none beyond the client's patience: one batch is read even then.
-async fn room(shard: &ReplicaManager, wanted: usize, deadline: Moment) -> Held {
+async fn room(context: &ApiContext, wanted: usize, deadline: Moment) -> Held {
     if wanted == 0 {
-        return shard.answer_room.beyond();
+        return context.response_memory.beyond();
     }
-    match timeout(deadline - now(), shard.answer_room.take(wanted, FETCH_SHARE_MIN)).await {
+    match timeout(deadline - now(), context.response_memory.take(wanted, FETCH_SHARE_MIN)).await {
         Ok(held) => held,
-        Err(Elapsed) => shard.answer_room.beyond(),
+        Err(Elapsed) => context.response_memory.beyond(),
     }
 }
 
@@ -228,25 +224,25 @@ async fn room(shard: &ReplicaManager, wanted: usize, deadline: Moment) -> Held {
 /// one batch too much (KIP-74), so only one shard is allowed to; if that one finds nothing, and what others found does not
 /// fit, the first of them is read again.
 pub(super) async fn read_all(
-    shard: &Rc<ReplicaManager>,
+    context: &ApiContext,
     fetching: &Fetching,
     reader: &Reader,
     waiter: Option<Waiting>,
 ) -> Vec<ReadResult> {
     let mut by_shard: BTreeMap<ShardId, Vec<PartitionRead>> = BTreeMap::new();
     for read in &fetching.reads {
-        by_shard.entry(shard.placement.owner(&read.key)).or_default().push(read.clone());
+        by_shard.entry(context.replicas.placement.owner(&read.key)).or_default().push(read.clone());
     }
     // Each shard may give its part: together no more than was asked for, and one batch.
     let share = fetching.bytes_max / by_shard.len().max(1);
-    let foremost = fetching.reads.first().map(|read| shard.placement.owner(&read.key));
+    let foremost = fetching.reads.first().map(|read| context.replicas.placement.owner(&read.key));
     let mut answers = Vec::with_capacity(by_shard.len());
     for (owner, reads) in by_shard {
         let may_exceed = foremost == Some(owner) || matches!(reader, Reader::Replica(_));
         let first = if may_exceed { AtLeastOne::Yes } else { AtLeastOne::No };
         let (reader, waiter) = (reader.clone(), waiter.clone());
         let order = |reply| FetchOrder { reads, bytes_max: share, first, reader, waiter, reply };
-        answers.extend(hand_over(shard, owner, order).await);
+        answers.extend(hand_over(context, owner, order).await);
     }
     let mut results = Vec::with_capacity(fetching.reads.len());
     for answer in answers {
@@ -257,10 +253,10 @@ pub(super) async fn read_all(
         && let Some(read) = fetching.reads.iter().find(|read| read.row == results[place].row)
     {
         let (reads, bytes_max, first) = (vec![read.clone()], fetching.bytes_max, AtLeastOne::Yes);
-        let owner = shard.placement.owner(&read.key);
+        let owner = context.replicas.placement.owner(&read.key);
         let reader = reader.clone();
         let order = |reply| FetchOrder { reads, bytes_max, first, reader, waiter: None, reply };
-        if let Some(answer) = hand_over(shard, owner, order).await {
+        if let Some(answer) = hand_over(context, owner, order).await {
             results.splice(place..=place, answer.await.unwrap_or_default());
         }
     }
@@ -275,17 +271,17 @@ fn foremost_withheld(results: &[ReadResult]) -> Option<usize> {
 
 /// Hands reads to their shard; `None` if it is gone.
 async fn hand_over(
-    shard: &Rc<ReplicaManager>,
+    context: &ApiContext,
     owner: ShardId,
     order: impl FnOnce(Reply<Vec<ReadResult>>) -> FetchOrder,
 ) -> Option<Answer<Vec<ReadResult>>> {
     let (reply, answer) = oneshot();
-    shard.deliver(owner, ShardMessage::Fetch(order(reply))).await.then_some(answer)
+    context.replicas.deliver(owner, ReplicaMessage::Fetch(order(reply))).await.then_some(answer)
 }
 
 /// Writes the answer. Rows without a result (a shard is stopping) say NOT_LEADER_OR_FOLLOWER.
 pub(super) fn write(
-    shard: &ReplicaManager,
+    context: &ApiContext,
     request: &Request,
     fetching: &Fetching,
     mut results: Vec<ReadResult>,
@@ -294,7 +290,7 @@ pub(super) fn write(
     results.extend(fetching.failed.iter().cloned());
     results.sort_unstable_by_key(|row| row.row);
     let leaders: Vec<_> = results.iter().filter_map(|row| Some(row.leader?.0)).collect();
-    let addresses = shard.addresses_of(leaders);
+    let addresses = context.replicas.addresses_of(leaders);
     let endpoints: Vec<NodeEndpoint<'_>> = addresses
         .iter()
         .map(|(id, host, port, rack)| NodeEndpoint { id: *id, host, port: *port, rack: rack.as_deref() })

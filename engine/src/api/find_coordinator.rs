@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_coordinator::partition_for;
 use sakia_io::oneshot;
 use sakia_network::connection::{Request, Response};
@@ -9,15 +10,14 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, PartitionKey};
 use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 
-use super::{decode, each_once, respond};
-use crate::messages::ControlMessage;
-use crate::replica_manager::{OFFSETS_TOPIC, ReplicaManager};
+use super::{ApiContext, decode, each_once, respond};
+use crate::cluster::messages::ControlMessage;
 
 /// Kafka's key types: 0 group, 1 transaction, 2 share group.
 const KEY_GROUP: i8 = 0;
 const KEY_TRANSACTION: i8 = 1;
 
-pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     let body: FindCoordinatorRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -25,11 +25,11 @@ pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Respo
     if request.api_version >= 4 {
         let mut coordinators = Vec::with_capacity(body.coordinator_keys.len());
         for key in each_once(body.coordinator_keys, String::clone) {
-            coordinators.push(find(&shard, key, body.key_type).await);
+            coordinators.push(find(&context, key, body.key_type).await);
         }
         return respond(&request, &FindCoordinatorResponse { coordinators, ..FindCoordinatorResponse::default() });
     }
-    let found = find(&shard, body.key, body.key_type).await;
+    let found = find(&context, body.key, body.key_type).await;
     let response = FindCoordinatorResponse {
         error_code: found.error_code,
         error_message: found.error_message,
@@ -41,7 +41,7 @@ pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Respo
     respond(&request, &response)
 }
 
-async fn find(shard: &Rc<ReplicaManager>, key: String, key_type: i8) -> Coordinator {
+async fn find(context: &ApiContext, key: String, key_type: i8) -> Coordinator {
     match key_type {
         KEY_GROUP => {}
         // A code that clients try again would keep them waiting for ever.
@@ -53,12 +53,12 @@ async fn find(shard: &Rc<ReplicaManager>, key: String, key_type: i8) -> Coordina
     if key.is_empty() {
         return refused(key, ErrorCode::InvalidGroupId, "a group has a name");
     }
-    let Some(partition) = offsets_partition(shard, &key).await else {
+    let Some(partition) = offsets_partition(context, &key).await else {
         let why = "there is no offsets topic yet; if none comes: are there as many brokers as offsets.topic.replication.factor says?";
         return refused(key, ErrorCode::CoordinatorNotAvailable, why);
     };
-    let leader = shard.leader_of(&partition).map(|(leader, _)| leader);
-    let address = leader.and_then(|leader| shard.addresses_of(vec![leader]).pop());
+    let leader = context.replicas.leader_of(&partition).map(|(leader, _)| leader);
+    let address = leader.and_then(|leader| context.replicas.addresses_of(vec![leader]).pop());
     match address {
         Some((id, host, port, _)) => Coordinator {
             key,
@@ -84,9 +84,9 @@ fn refused(key: String, code: ErrorCode, why: &str) -> Coordinator {
 }
 
 /// The partition of `__consumer_offsets` that a group lives in; the topic is created if it is not there.
-pub(super) async fn offsets_partition(shard: &Rc<ReplicaManager>, group: &str) -> Option<PartitionKey> {
+pub(super) async fn offsets_partition(context: &ApiContext, group: &str) -> Option<PartitionKey> {
     let look = || {
-        shard.with_image(|image| {
+        context.replicas.with_image(|image| {
             let topic = image.topic_named(OFFSETS_TOPIC)?;
             let partition = partition_for(group, i32::try_from(topic.partitions.len()).ok()?);
             Some(PartitionKey { topic_id: topic.id, partition })
@@ -97,7 +97,7 @@ pub(super) async fn offsets_partition(shard: &Rc<ReplicaManager>, group: &str) -
     }
     let (reply, answer) = oneshot();
     let message = ControlMessage::AutoCreate { names: vec![OFFSETS_TOPIC.to_owned()], reply };
-    shard.addresses.control.send(message).await.ok()?;
+    context.control.send(message).await.ok()?;
     answer.await?;
     look()
 }

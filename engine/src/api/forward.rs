@@ -25,9 +25,8 @@ use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterConfigsResourceResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
 };
 
-use super::{decode, respond};
-use crate::messages::ControlMessage;
-use crate::replica_manager::ReplicaManager;
+use super::{ApiContext, decode, respond};
+use crate::cluster::messages::ControlMessage;
 
 /// How long it may take if the client allows less: a change of the active controller passes meanwhile.
 const FORWARD_MIN: Duration = Duration::from_secs(1);
@@ -44,7 +43,7 @@ const FORWARDED_BYTES_MAX: usize = 16 << 20;
 /// What a client is told if no controller answered.
 const TIMED_OUT: &str = "no controller answered in time";
 
-pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     if request.frame.len() > FORWARDED_BYTES_MAX {
         return Response::Close(format!("{} request is too large for the controller", request.api_key.name()));
     }
@@ -59,7 +58,7 @@ pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Respo
     let (reply, answer) = oneshot();
     let message = ControlMessage::Forward { frame: request.frame.clone(), limit, reply };
     let sent = async {
-        shard.addresses.control.send(message).await.ok()?;
+        context.control.send(message).await.ok()?;
         answer.await.flatten()
     };
     match request.wait_for(timeout(limit, sent)).await {

@@ -5,6 +5,7 @@
 
 use std::rc::Rc;
 
+use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_coordinator::limits::GROUP_ID_BYTES_MAX;
 use sakia_coordinator::{GroupAnswer, GroupBody, GroupRequest, states_named};
 use sakia_io::{oneshot, random_bytes};
@@ -30,16 +31,15 @@ use sakia_protocol::messages::offset_fetch::{
 use sakia_protocol::messages::sync_group::SyncGroupRequest;
 
 use super::find_coordinator::offsets_partition;
-use super::{decode, each_once, respond};
-use crate::messages::ShardMessage;
-use crate::replica_manager::{OFFSETS_TOPIC, ReplicaManager};
+use super::{ApiContext, decode, each_once, respond};
+use crate::coordinators::CoordinatorRequest;
 
 /// Starts a group request. Requests of one connection reach their coordinator in order.
-pub(super) async fn start(shard: Rc<ReplicaManager>, request: Request) -> LocalFuture<Response> {
-    Box::pin(answer(shard, request))
+pub(super) async fn start(context: Rc<ApiContext>, request: Request) -> LocalFuture<Response> {
+    Box::pin(answer(context, request))
 }
 
-async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     let version = request.api_version;
     let body = match request.api_key {
         ApiKey::JoinGroup => decode::<JoinGroupRequest>(&request).map(|request| GroupBody::Join { version, request }),
@@ -48,11 +48,11 @@ async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
         ApiKey::LeaveGroup => {
             decode::<LeaveGroupRequest>(&request).map(|request| GroupBody::Leave { version, request })
         }
-        ApiKey::OffsetCommit => return commit(shard, request).await,
-        ApiKey::OffsetFetch => return offset_fetch(shard, request).await,
-        ApiKey::DescribeGroups => return describe(shard, request).await,
-        ApiKey::ListGroups => return list(shard, request).await,
-        ApiKey::DeleteGroups => return delete(shard, request).await,
+        ApiKey::OffsetCommit => return commit(context, request).await,
+        ApiKey::OffsetFetch => return offset_fetch(context, request).await,
+        ApiKey::DescribeGroups => return describe(context, request).await,
+        ApiKey::ListGroups => return list(context, request).await,
+        ApiKey::DeleteGroups => return delete(context, request).await,
         ApiKey::OffsetDelete => decode::<OffsetDeleteRequest>(&request).map(GroupBody::DeleteOffsets),
         other => return Response::Close(format!("{} is not served here", other.name())),
     };
@@ -60,7 +60,7 @@ async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
         Ok(body) => body,
         Err(close) => return close,
     };
-    match ask(&shard, &request, body).await {
+    match ask(&context, &request, body).await {
         GroupAnswer::Join(body) => respond(&request, &body),
         GroupAnswer::Sync(body) => respond(&request, &body),
         GroupAnswer::Heartbeat(body) => respond(&request, &body),
@@ -71,13 +71,13 @@ async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
 }
 
 /// Asks the coordinator of a group.
-async fn ask(shard: &Rc<ReplicaManager>, request: &Request, body: GroupBody) -> GroupAnswer {
+async fn ask(context: &ApiContext, request: &Request, body: GroupBody) -> GroupAnswer {
     let group = body.group_id().unwrap_or_default().to_owned();
     if !is_name(&body, &group) {
         return body.refused(ErrorCode::InvalidGroupId);
     }
-    match offsets_partition(shard, &group).await {
-        Some(key) => ask_at(shard, request, key, body).await,
+    match offsets_partition(context, &group).await {
+        Some(key) => ask_at(context, request, key, body).await,
         None => body.refused(ErrorCode::CoordinatorNotAvailable),
     }
 }
@@ -88,9 +88,9 @@ fn is_name(body: &GroupBody, group: &str) -> bool {
     group.len() <= GROUP_ID_BYTES_MAX && (allows_empty || !group.is_empty())
 }
 
-async fn ask_at(shard: &Rc<ReplicaManager>, request: &Request, key: PartitionKey, body: GroupBody) -> GroupAnswer {
+async fn ask_at(context: &ApiContext, request: &Request, key: PartitionKey, body: GroupBody) -> GroupAnswer {
     let refused = body.refused(ErrorCode::CoordinatorNotAvailable);
-    if shard.leader_of(&key).is_none_or(|(leader, _)| leader != shard.settings.node_id) {
+    if context.replicas.leader_of(&key).is_none_or(|(leader, _)| leader != context.config.node_id) {
         return body.refused(ErrorCode::NotCoordinator);
     }
     let asked = GroupRequest {
@@ -100,20 +100,19 @@ async fn ask_at(shard: &Rc<ReplicaManager>, request: &Request, key: PartitionKey
         body,
     };
     let (reply, answer) = oneshot();
-    let message = ShardMessage::Group { key, request: asked, reply };
-    if !shard.deliver(shard.placement.owner(&key), message).await {
+    if !context.coordinators.deliver(CoordinatorRequest { key, request: asked, reply }).await {
         return refused;
     }
     request.wait_for(answer).await.unwrap_or(refused)
 }
 
-async fn commit(shard: Rc<ReplicaManager>, request: Request) -> Response {
+async fn commit(context: Rc<ApiContext>, request: Request) -> Response {
     let mut body: OffsetCommitRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
-    let unknown = shard.with_image(|image| take_unknown(image, &mut body));
-    let GroupAnswer::Commit(mut response) = ask(&shard, &request, GroupBody::Commit(body)).await else {
+    let unknown = context.replicas.with_image(|image| take_unknown(image, &mut body));
+    let GroupAnswer::Commit(mut response) = ask(&context, &request, GroupBody::Commit(body)).await else {
         return Response::Close("a coordinator answered another question".to_owned());
     };
     // A coordinator answers topic by topic. Some clients believe the last row of a topic alone, so there is one of each.
@@ -145,7 +144,7 @@ fn take_unknown(image: &Image, request: &mut OffsetCommitRequest) -> Vec<Vec<Off
     by_topic
 }
 
-async fn describe(shard: Rc<ReplicaManager>, request: Request) -> Response {
+async fn describe(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DescribeGroupsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -153,21 +152,21 @@ async fn describe(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let mut groups: Vec<DescribedGroup> = Vec::with_capacity(body.groups.len());
     for group_id in each_once(body.groups, String::clone) {
         let asked = GroupBody::Describe { version: request.api_version, group_id };
-        if let GroupAnswer::Describe(group) = ask(&shard, &request, asked).await {
+        if let GroupAnswer::Describe(group) = ask(&context, &request, asked).await {
             groups.push(group);
         }
     }
     respond(&request, &DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() })
 }
 
-async fn delete(shard: Rc<ReplicaManager>, request: Request) -> Response {
+async fn delete(context: Rc<ApiContext>, request: Request) -> Response {
     let body: DeleteGroupsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
     let mut results = Vec::with_capacity(body.groups_names.len());
     for group_id in body.groups_names {
-        let answer = ask(&shard, &request, GroupBody::Delete { group_id: group_id.clone() }).await;
+        let answer = ask(&context, &request, GroupBody::Delete { group_id: group_id.clone() }).await;
         let GroupAnswer::Delete(error) = answer else { continue };
         results.push(DeletableGroupResult { group_id, error_code: error.code() });
     }
@@ -175,13 +174,13 @@ async fn delete(shard: Rc<ReplicaManager>, request: Request) -> Response {
 }
 
 /// Every coordinator of this broker is asked; clients ask every broker.
-async fn list(shard: Rc<ReplicaManager>, request: Request) -> Response {
+async fn list(context: Rc<ApiContext>, request: Request) -> Response {
     let body: ListGroupsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
-    let mine: Vec<PartitionKey> = shard.with_image(|image| {
-        let me = shard.settings.node_id;
+    let mine: Vec<PartitionKey> = context.replicas.with_image(|image| {
+        let me = context.config.node_id;
         let topic = image.topic_named(OFFSETS_TOPIC);
         let rows = topic.iter().flat_map(|topic| topic.partitions.iter().zip(0..).map(|(p, n)| (topic.id, p, n)));
         rows.filter(|(_, partition, _)| partition.leader == Some(me))
@@ -192,7 +191,7 @@ async fn list(shard: Rc<ReplicaManager>, request: Request) -> Response {
     let states = states_named(&body.states_filter, &body.types_filter);
     for key in mine {
         let asked = GroupBody::List { states: states.clone() };
-        if let GroupAnswer::List { error, groups } = ask_at(&shard, &request, key, asked).await {
+        if let GroupAnswer::List { error, groups } = ask_at(&context, &request, key, asked).await {
             if error != ErrorCode::None {
                 response.error_code = error.code();
             }
@@ -203,7 +202,7 @@ async fn list(shard: Rc<ReplicaManager>, request: Request) -> Response {
 }
 
 /// Version 8 asks for several groups; before that one group stands at the top level.
-async fn offset_fetch(shard: Rc<ReplicaManager>, request: Request) -> Response {
+async fn offset_fetch(context: Rc<ApiContext>, request: Request) -> Response {
     let body: OffsetFetchRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -211,7 +210,7 @@ async fn offset_fetch(shard: Rc<ReplicaManager>, request: Request) -> Response {
     if request.api_version >= 8 {
         let mut groups = Vec::with_capacity(body.groups.len());
         for group in each_once(body.groups, |group| group.group_id.clone()) {
-            groups.push(fetch_one(&shard, &request, group).await);
+            groups.push(fetch_one(&context, &request, group).await);
         }
         return respond(&request, &OffsetFetchResponse { groups, ..OffsetFetchResponse::default() });
     }
@@ -224,17 +223,17 @@ async fn offset_fetch(shard: Rc<ReplicaManager>, request: Request) -> Response {
         topics.collect()
     });
     let group = OffsetFetchRequestGroup { group_id: body.group_id, topics, ..OffsetFetchRequestGroup::default() };
-    let fetched = fetch_one(&shard, &request, group).await;
+    let fetched = fetch_one(&context, &request, group).await;
     respond(&request, &single(fetched))
 }
 
 async fn fetch_one(
-    shard: &Rc<ReplicaManager>,
+    context: &ApiContext,
     request: &Request,
     group: OffsetFetchRequestGroup,
 ) -> OffsetFetchResponseGroup {
     let group_id = group.group_id.clone();
-    match ask(shard, request, GroupBody::FetchOffsets(group)).await {
+    match ask(context, request, GroupBody::FetchOffsets(group)).await {
         GroupAnswer::FetchOffsets(fetched) => fetched,
         _ => OffsetFetchResponseGroup {
             group_id,

@@ -7,11 +7,10 @@ use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 
-use super::{decode, respond};
-use crate::messages::ControlMessage;
-use crate::replica_manager::ReplicaManager;
+use super::{ApiContext, decode, respond};
+use crate::cluster::messages::ControlMessage;
 
-pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     let body: InitProducerIdRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -20,7 +19,7 @@ pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Respo
         // A code that clients try again would keep them waiting for ever.
         refused(ErrorCode::TransactionalIdAuthorizationFailed)
     } else {
-        match producer_id(&shard).await {
+        match producer_id(&context).await {
             Ok(producer_id) => InitProducerIdResponse { producer_id, producer_epoch: 0, ..Default::default() },
             Err(code) => refused(code),
         }
@@ -32,9 +31,9 @@ fn refused(code: ErrorCode) -> InitProducerIdResponse {
     InitProducerIdResponse { error_code: code.code(), producer_id: -1, producer_epoch: -1, ..Default::default() }
 }
 
-async fn producer_id(shard: &Rc<ReplicaManager>) -> Result<i64, ErrorCode> {
+async fn producer_id(context: &ApiContext) -> Result<i64, ErrorCode> {
     let (reply, answer) = oneshot();
     let unavailable = ErrorCode::CoordinatorNotAvailable;
-    shard.addresses.control.send(ControlMessage::ProducerId { reply }).await.map_err(|_| unavailable)?;
+    context.control.send(ControlMessage::ProducerId { reply }).await.map_err(|_| unavailable)?;
     answer.await.ok_or(unavailable)?
 }

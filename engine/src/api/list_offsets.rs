@@ -15,9 +15,8 @@ use sakia_protocol::messages::list_offsets::{
     ListOffsetsTopicResponse,
 };
 
-use super::{decode, respond};
-use crate::messages::{LogAnswer, Question, TierSearch};
-use crate::replica_manager::ReplicaManager;
+use super::{ApiContext, decode, respond};
+use crate::partition::messages::{LogAnswer, Question, TierSearch};
 
 /// Partitions of one topic in a ListOffsets request that are asked at once. At the bound the next one waits for the first: a request may name
 /// millions, and each is a task.
@@ -34,7 +33,7 @@ fn smallest_special(version: i16) -> i64 {
     }
 }
 
-pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     let body: ListOffsetsRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
@@ -45,14 +44,14 @@ pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Respo
         replica: BrokerId::from_wire(body.replica_id),
         isolation: if body.isolation_level == 1 { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
         search: TierSearch {
-            within: said.unwrap_or(shard.settings.tier.search_max),
-            client_id: shard.tier.as_ref().and_then(|_| request.client_id.clone()),
+            within: said.unwrap_or(context.config.tier.search_max),
+            client_id: context.has_tiered_storage.then(|| request.client_id.clone()).flatten(),
         },
     };
     let mut response = ListOffsetsResponse::default();
     let mut named = BTreeSet::new();
     for topic in body.topics {
-        let topic_id = shard.with_image(|image| image.topic_named(&topic.name).map(|topic| topic.id));
+        let topic_id = context.replicas.with_image(|image| image.topic_named(&topic.name).map(|topic| topic.id));
         let asking = topic.partitions.into_iter().map(|partition| {
             let index = PartitionIndex::from_wire(partition.partition_index);
             let key = topic_id.zip(index).map(|(topic_id, partition)| PartitionKey { topic_id, partition });
@@ -61,7 +60,7 @@ pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Respo
                 Some(key) if !named.insert(key) => Err(ErrorCode::InvalidRequest),
                 key => key.ok_or(ErrorCode::UnknownTopicOrPartition),
             };
-            row(shard.clone(), key, partition, asked.clone())
+            row(context.clone(), key, partition, asked.clone())
         });
         // Many at once: those whose records are in the slow store wait for it.
         let partitions = together(asking, OFFSETS_ASKED_MAX).await;
@@ -101,7 +100,7 @@ struct Asked {
 }
 
 async fn row(
-    shard: Rc<ReplicaManager>,
+    context: Rc<ApiContext>,
     key: Result<PartitionKey, ErrorCode>,
     wanted: ListOffsetsPartition,
     asked: Asked,
@@ -119,7 +118,7 @@ async fn row(
         timestamp => Question::OffsetFor { timestamp, isolation: asked.isolation, search: asked.search },
     };
     let epoch = LeaderEpoch::from_wire(wanted.current_leader_epoch);
-    match shard.ask(key, epoch, question).await {
+    match context.replicas.ask(key, epoch, question).await {
         LogAnswer::Offset { timestamp, offset, epoch } => ListOffsetsPartitionResponse {
             partition_index: wanted.partition_index,
             error_code: ErrorCode::None.code(),

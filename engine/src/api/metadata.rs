@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use sakia_config::internal_topics::{OFFSETS_TOPIC, WAL_METADATA_TOPIC};
 use sakia_io::oneshot;
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, Standing, TopicImage};
@@ -17,10 +18,9 @@ use sakia_protocol::messages::metadata::{
     MetadataResponseTopic,
 };
 
-use super::{decode, each_once, respond};
-use crate::messages::ControlMessage;
+use super::{ApiContext, decode, each_once, respond};
+use crate::cluster::messages::ControlMessage;
 use crate::partition::read_replica::is_copied;
-use crate::replica_manager::{OFFSETS_TOPIC, ReplicaManager, WAL_METADATA_TOPIC};
 
 /// "Not asked for" in the fields of authorized operations.
 const OPERATIONS_UNKNOWN: i32 = i32::MIN;
@@ -28,25 +28,25 @@ const OPERATIONS_UNKNOWN: i32 = i32::MIN;
 /// Topics that are the broker's own. Clients see them marked and may not write to them.
 pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, WAL_METADATA_TOPIC];
 
-pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     let body: MetadataRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
     let wanted = wanted(body.topics, request.api_version);
     let created = match &wanted {
-        Wanted::Listed(topics) if body.allow_auto_topic_creation => create_missing(&shard, topics).await,
+        Wanted::Listed(topics) if body.allow_auto_topic_creation => create_missing(&context, topics).await,
         _ => BTreeMap::new(),
     };
-    let response = shard.with_image(|image| {
+    let response = context.replicas.with_image(|image| {
         let topics = match &wanted {
-            Wanted::All => image.topics_by_name().map(|topic| describe(&shard, image, topic)).collect(),
-            Wanted::Listed(topics) => topics.iter().map(|topic| look_up(&shard, image, topic, &created)).collect(),
+            Wanted::All => image.topics_by_name().map(|topic| describe(&context, image, topic)).collect(),
+            Wanted::Listed(topics) => topics.iter().map(|topic| look_up(&context, image, topic, &created)).collect(),
         };
         MetadataResponse {
             brokers: brokers(image),
             cluster_id: Some(image.cluster_id.clone()),
-            controller_id: controller(&shard, image),
+            controller_id: controller(&context, image),
             topics,
             cluster_authorized_operations: OPERATIONS_UNKNOWN,
             ..MetadataResponse::default()
@@ -70,11 +70,11 @@ fn wanted(topics: Option<Vec<MetadataRequestTopic>>, version: i16) -> Wanted {
 }
 
 /// Asks the controller for topics that are named and do not exist; gives the error of each that could not be made.
-async fn create_missing(shard: &Rc<ReplicaManager>, topics: &[MetadataRequestTopic]) -> BTreeMap<String, ErrorCode> {
-    if !shard.settings.auto_create {
+async fn create_missing(context: &ApiContext, topics: &[MetadataRequestTopic]) -> BTreeMap<String, ErrorCode> {
+    if !context.config.auto_create {
         return BTreeMap::new();
     }
-    let missing: Vec<String> = shard.with_image(|image| {
+    let missing: Vec<String> = context.replicas.with_image(|image| {
         let names = topics.iter().filter_map(|topic| topic.name.as_deref());
         names.filter(|name| image.topic_named(name).is_none()).map(str::to_owned).collect()
     });
@@ -83,27 +83,27 @@ async fn create_missing(shard: &Rc<ReplicaManager>, topics: &[MetadataRequestTop
     }
     let (reply, answer) = oneshot();
     let message = ControlMessage::AutoCreate { names: missing, reply };
-    if shard.addresses.control.send(message).await.is_err() {
+    if context.control.send(message).await.is_err() {
         return BTreeMap::new();
     }
     answer.await.unwrap_or_default().into_iter().filter(|(_, error)| *error != ErrorCode::None).collect()
 }
 
 fn look_up(
-    shard: &ReplicaManager,
+    context: &ApiContext,
     image: &Image,
     wanted: &MetadataRequestTopic,
     created: &BTreeMap<String, ErrorCode>,
 ) -> MetadataResponseTopic {
     if let Some(name) = &wanted.name {
         if let Some(topic) = image.topic_named(name) {
-            return describe(shard, image, topic);
+            return describe(context, image, topic);
         }
         let error = created.get(name).copied().unwrap_or(ErrorCode::UnknownTopicOrPartition);
         return missing(Some(name.clone()), Uuid::ZERO, error);
     }
     match image.topic(&wanted.topic_id) {
-        Some(topic) => describe(shard, image, topic),
+        Some(topic) => describe(context, image, topic),
         None => missing(None, wanted.topic_id, ErrorCode::UnknownTopicId),
     }
 }
@@ -118,9 +118,9 @@ fn missing(name: Option<String>, topic_id: Uuid, error: ErrorCode) -> MetadataRe
     }
 }
 
-fn describe(shard: &ReplicaManager, image: &Image, topic: &TopicImage) -> MetadataResponseTopic {
+fn describe(context: &ApiContext, image: &Image, topic: &TopicImage) -> MetadataResponseTopic {
     let mut copying: Vec<i32> = image.read_replicas().map(BrokerId::get).collect();
-    if !copying.is_empty() && !is_copied(topic, &shard.topic_settings(topic)) {
+    if !copying.is_empty() && !is_copied(topic, &context.replicas.topic_settings(topic)) {
         copying.clear();
     }
     let rows = topic.partitions.iter().zip(0..).map(|(partition, index)| {
@@ -177,8 +177,8 @@ fn brokers(image: &Image) -> Vec<MetadataResponseBroker> {
 }
 
 /// Clients send admin requests to "the controller": a live broker, which forwards them, as in KRaft.
-pub(super) fn controller(shard: &ReplicaManager, image: &Image) -> i32 {
-    let me = shard.settings.node_id;
+pub(super) fn controller(context: &ApiContext, image: &Image) -> i32 {
+    let me = context.config.node_id;
     let live = |id: &BrokerId| image.brokers.get(id).is_some_and(|b| b.standing == Standing::Active);
     let chosen = if live(&me) { Some(me) } else { image.brokers.keys().copied().find(|id| live(id)) };
     BrokerId::to_wire(chosen)

@@ -6,6 +6,7 @@
 //! Invariant: what `SUPPORTED` says is what `start` serves: every version in a range gets a whole answer.
 
 mod api_versions;
+mod context;
 mod delete_records;
 mod describe_cluster;
 mod describe_configs;
@@ -42,8 +43,9 @@ use sakia_replication::fetch_table::FetchTable;
 use tracing::debug;
 
 use crate::counters::requests::RequestCounters;
-use crate::replica_manager::ReplicaManager;
 use errors::Errors;
+
+pub use context::ApiContext;
 
 /// Requests of the client listener with the versions we serve. Source: kafka-apis (docs/SOURCES.md).
 ///
@@ -82,7 +84,7 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
 
 /// The API of a broker's client listener, on one shard.
 pub struct BrokerApi {
-    shard: Rc<ReplicaManager>,
+    context: Rc<ApiContext>,
     /// In the order of `SUPPORTED`; last whatever else was asked. Handles are kept: counting takes no lock.
     counters: Vec<RequestCounters>,
     /// Fetches once more: those of consumers, and those of replicas.
@@ -94,12 +96,12 @@ pub struct BrokerApi {
 impl BrokerApi {
     /// The API over a shard.
     #[must_use]
-    pub fn new(shard: Rc<ReplicaManager>) -> Rc<Self> {
+    pub fn new(context: Rc<ApiContext>) -> Rc<Self> {
         let names = SUPPORTED.iter().map(|(key, ..)| key.name()).chain(["other"]);
-        let counters = names.map(|name| shard.counters.requests.of(name)).collect();
-        let fetches = ["FetchConsumer", "FetchFollower"].map(|name| shard.counters.requests.of(name));
-        let in_line = shard.counters.waiting.answers.with(&[&shard.id.index().to_string()]);
-        Rc::new(Self { shard, counters, fetches, in_line })
+        let counters = names.map(|name| context.counters.requests.of(name)).collect();
+        let fetches = ["FetchConsumer", "FetchFollower"].map(|name| context.counters.requests.of(name));
+        let in_line = context.counters.waiting.answers.with(&[&context.replicas.id.index().to_string()]);
+        Rc::new(Self { context, counters, fetches, in_line })
     }
 }
 
@@ -112,8 +114,8 @@ impl Dispatch for BrokerApi {
     type ConnectionState = ConnectionState;
 
     fn start(self: Rc<Self>, request: Request, state: &ConnectionState) -> LocalFuture<LocalFuture<Response>> {
-        let shard = self.shard.clone();
-        Box::pin(start(shard, request, state.clone()))
+        let context = self.context.clone();
+        Box::pin(start(context, request, state.clone()))
     }
 
     fn answered(&self, answered: &Answered) {
@@ -122,7 +124,7 @@ impl Dispatch for BrokerApi {
         if answered.request == ApiKey::Fetch {
             self.fetches[usize::from(answered.is_of_replica)].time(answered);
         }
-        self.shard.counters.sockets.count(answered);
+        self.context.counters.sockets.count(answered);
     }
 
     fn in_line(&self) -> Option<Waits> {
@@ -130,11 +132,11 @@ impl Dispatch for BrokerApi {
     }
 
     fn refused(&self) {
-        self.shard.counters.bad_connections.increment();
+        self.context.counters.bad_connections.increment();
     }
 }
 
-async fn start(shard: Rc<ReplicaManager>, request: Request, state: ConnectionState) -> LocalFuture<Response> {
+async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState) -> LocalFuture<Response> {
     let key = request.api_key;
     if key == ApiKey::ApiVersions {
         return ready(api_versions::answer(&request));
@@ -142,22 +144,22 @@ async fn start(shard: Rc<ReplicaManager>, request: Request, state: ConnectionSta
     if !SUPPORTED.iter().any(|(k, min, max)| *k == key && (*min..=*max).contains(&request.api_version)) {
         return ready(unsupported(&request));
     }
-    shard.wait_for_cluster().await;
+    context.replicas.wait_for_cluster().await;
     match key {
-        ApiKey::Produce => produce::start(shard, request).await,
-        ApiKey::Fetch => fetch::start(shard, request, state),
-        ApiKey::ListOffsets => Box::pin(list_offsets::answer(shard, request)),
-        ApiKey::Metadata => Box::pin(metadata::answer(shard, request)),
-        ApiKey::FindCoordinator => Box::pin(find_coordinator::answer(shard, request)),
-        key if FORWARDED.contains(&key) => Box::pin(forward::answer(shard, request)),
-        ApiKey::InitProducerId => Box::pin(init_producer_id::answer(shard, request)),
-        ApiKey::OffsetForLeaderEpoch => Box::pin(offset_for_leader_epoch::answer(shard, request)),
-        ApiKey::DescribeConfigs => Box::pin(describe_configs::answer(shard, request)),
-        ApiKey::DeleteRecords => Box::pin(delete_records::answer(shard, request)),
-        ApiKey::DescribeLogDirs => Box::pin(describe_log_dirs::answer(shard, request)),
-        ApiKey::DescribeCluster => Box::pin(describe_cluster::answer(shard, request)),
-        ApiKey::DescribeTopicPartitions => Box::pin(describe_topic_partitions::answer(shard, request)),
-        _ => groups::start(shard, request).await,
+        ApiKey::Produce => produce::start(context, request).await,
+        ApiKey::Fetch => fetch::start(context, request, state),
+        ApiKey::ListOffsets => Box::pin(list_offsets::answer(context, request)),
+        ApiKey::Metadata => Box::pin(metadata::answer(context, request)),
+        ApiKey::FindCoordinator => Box::pin(find_coordinator::answer(context, request)),
+        key if FORWARDED.contains(&key) => Box::pin(forward::answer(context, request)),
+        ApiKey::InitProducerId => Box::pin(init_producer_id::answer(context, request)),
+        ApiKey::OffsetForLeaderEpoch => Box::pin(offset_for_leader_epoch::answer(context, request)),
+        ApiKey::DescribeConfigs => Box::pin(describe_configs::answer(context, request)),
+        ApiKey::DeleteRecords => Box::pin(delete_records::answer(context, request)),
+        ApiKey::DescribeLogDirs => Box::pin(describe_log_dirs::answer(context, request)),
+        ApiKey::DescribeCluster => Box::pin(describe_cluster::answer(context, request)),
+        ApiKey::DescribeTopicPartitions => Box::pin(describe_topic_partitions::answer(context, request)),
+        _ => groups::start(context, request).await,
     }
 }
 
@@ -195,8 +197,8 @@ fn each_once<T, K: Ord>(mut items: Vec<T>, name: impl Fn(&T) -> K) -> Vec<T> {
 }
 
 /// The topic that a request means.
-fn topic_meant(shard: &ReplicaManager, topic: TopicRef<'_>) -> Result<Arc<TopicImage>, ErrorCode> {
-    shard.with_image(|image| match topic {
+fn topic_meant(context: &ApiContext, topic: TopicRef<'_>) -> Result<Arc<TopicImage>, ErrorCode> {
+    context.replicas.with_image(|image| match topic {
         TopicRef::Name(name) => image.topic_named(name).cloned().ok_or(ErrorCode::UnknownTopicOrPartition),
         TopicRef::Id(id) => image.topic(&id).cloned().ok_or(ErrorCode::UnknownTopicId),
     })

@@ -10,23 +10,22 @@ use sakia_protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderTopicResult,
 };
 
-use super::{decode, respond};
-use crate::messages::{LogAnswer, Question};
-use crate::replica_manager::ReplicaManager;
+use super::{ApiContext, decode, respond};
+use crate::partition::messages::{LogAnswer, Question};
 
-pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Response {
+pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     let body: OffsetForLeaderEpochRequest = match decode(&request) {
         Ok(body) => body,
         Err(close) => return close,
     };
     let mut response = OffsetForLeaderEpochResponse::default();
     for topic in body.topics {
-        let topic_id = shard.with_image(|image| image.topic_named(&topic.topic).map(|topic| topic.id));
+        let topic_id = context.replicas.with_image(|image| image.topic_named(&topic.topic).map(|topic| topic.id));
         let mut rows = Vec::with_capacity(topic.partitions.len());
         for partition in &topic.partitions {
             let row = match (topic_id, PartitionIndex::from_wire(partition.partition)) {
                 (Some(topic_id), Some(index)) => {
-                    row(&shard, PartitionKey { topic_id, partition: index }, partition).await
+                    row(&context, PartitionKey { topic_id, partition: index }, partition).await
                 }
                 _ => end(partition, ErrorCode::UnknownTopicOrPartition, None),
             };
@@ -37,12 +36,12 @@ pub(super) async fn answer(shard: Rc<ReplicaManager>, request: Request) -> Respo
     respond(&request, &response)
 }
 
-async fn row(shard: &Rc<ReplicaManager>, key: PartitionKey, wanted: &OffsetForLeaderPartition) -> EpochEndOffset {
+async fn row(context: &ApiContext, key: PartitionKey, wanted: &OffsetForLeaderPartition) -> EpochEndOffset {
     let Some(epoch) = LeaderEpoch::from_wire(wanted.leader_epoch) else {
         return end(wanted, ErrorCode::None, None);
     };
     let current = LeaderEpoch::from_wire(wanted.current_leader_epoch);
-    match shard.ask(key, current, Question::EndOfEpoch { epoch }).await {
+    match context.replicas.ask(key, current, Question::EndOfEpoch { epoch }).await {
         LogAnswer::Epoch(found) => end(wanted, ErrorCode::None, found),
         LogAnswer::Refused(refusal) => end(wanted, refusal.code, None),
         LogAnswer::Offset { .. } => unreachable!("a question about an epoch is answered with an epoch"),

@@ -28,11 +28,11 @@ use sakia_protocol::produce_view::{PRODUCE_VERSIONS, ProduceView};
 use sakia_protocol::topic_ref::TopicRef;
 
 use super::metadata::INTERNAL_TOPICS;
-use super::{name_and_id, note_trailing, partition_meant, ready, respond, topic_meant};
-use crate::messages::{Acks, ProduceBatch, ProduceOrder, ProduceResult, Produced, Refusal, ShardMessage};
+use super::{ApiContext, name_and_id, note_trailing, partition_meant, ready, respond, topic_meant};
 use crate::partition::leader::DECOMPRESSED_BYTES_MAX;
+use crate::partition::messages::{Acks, Produced, Refusal};
 use crate::placement::ShardId;
-use crate::replica_manager::ReplicaManager;
+use crate::replica_manager::messages::{ProduceBatch, ProduceOrder, ProduceResult, ReplicaMessage};
 
 /// A stretch this long comes from a batch that is far from usual (a megabyte of many small records takes about 5 ms). Its
 /// request then rests as long as it ran, one such request of a shard after another: together they get half of the shard.
@@ -58,7 +58,7 @@ struct Answering {
 }
 
 /// Hands the batches to their shards; gives the future of the answer.
-pub(super) async fn start(shard: Rc<ReplicaManager>, request: Request) -> LocalFuture<Response> {
+pub(super) async fn start(context: Rc<ApiContext>, request: Request) -> LocalFuture<Response> {
     if !PRODUCE_VERSIONS.contains(&request.api_version) {
         let reason = format!("Produce version {} is listed for old clients' sake and not served", request.api_version);
         return ready(Response::Close(reason));
@@ -69,29 +69,33 @@ pub(super) async fn start(shard: Rc<ReplicaManager>, request: Request) -> LocalF
         return ready(Response::Close(reason));
     }
     note_trailing(&request, view.trailing());
-    let answering = hand_over(&shard, &view, &request).await;
-    Box::pin(async move { answer(shard, request, answering).await })
+    let answering = hand_over(&context, &view, &request).await;
+    Box::pin(async move { answer(context, request, answering).await })
 }
 
-async fn hand_over(shard: &Rc<ReplicaManager>, view: &ProduceView, request: &Request) -> Answering {
+async fn hand_over(context: &ApiContext, view: &ProduceView, request: &Request) -> Answering {
     let acks = view.acks();
     let timeout = Duration::from_millis(u64::try_from(view.timeout_ms()).unwrap_or(0));
     let mut answering =
         Answering { topics: Vec::new(), rows: Vec::new(), orders: Vec::new(), acks: acks.unwrap_or(Acks::Leader) };
     let mut by_shard: BTreeMap<ShardId, Vec<ProduceBatch>> = BTreeMap::new();
-    let mut pace = Pace::new(shard);
+    let mut pace = Pace::new(context);
     for topic in view.topics() {
-        let gate = Gate::find(shard, topic.topic(), view);
+        let gate = Gate::find(context, topic.topic(), view);
         let number = answering.topics.len();
         let (name, topic_id) = name_and_id(topic.topic());
         answering.topics.push(TopicProduceResponse { name, topic_id, ..TopicProduceResponse::default() });
         for partition in topic.partitions() {
             let row = answering.rows.len();
             pace.rest().await;
-            let checked = gate.check(shard, partition.index(), &partition.records(), (acks, request.api_version));
+            let checked = gate.check(context, partition.index(), &partition.records(), (acks, request.api_version));
             let outcome = match checked {
                 Ok((key, batch)) => {
-                    by_shard.entry(shard.placement.owner(&key)).or_default().push(ProduceBatch { row, key, batch });
+                    by_shard.entry(context.replicas.placement.owner(&key)).or_default().push(ProduceBatch {
+                        row,
+                        key,
+                        batch,
+                    });
                     None
                 }
                 Err(refusal) => Some(Err(refusal)),
@@ -102,8 +106,8 @@ async fn hand_over(shard: &Rc<ReplicaManager>, view: &ProduceView, request: &Req
     for (owner, batches) in by_shard {
         let (reply, order) = oneshot();
         let acks = answering.acks;
-        let order_message = ShardMessage::Produce(ProduceOrder { batches, acks, timeout, reply });
-        if shard.deliver(owner, order_message).await {
+        let order_message = ReplicaMessage::Produce(ProduceOrder { batches, acks, timeout, reply });
+        if context.replicas.deliver(owner, order_message).await {
             answering.orders.push(order);
         }
     }
@@ -114,13 +118,13 @@ async fn hand_over(shard: &Rc<ReplicaManager>, view: &ProduceView, request: &Req
 /// Lets other tasks of the shard run between the checks of a request that take long. What is checked is not touched
 /// meanwhile, and the connection's next request is not started: the order of its batches stays.
 struct Pace<'a> {
-    shard: &'a ReplicaManager,
+    context: &'a ApiContext,
     begun: Moment,
 }
 
 impl<'a> Pace<'a> {
-    fn new(shard: &'a ReplicaManager) -> Self {
-        Self { shard, begun: now() }
+    fn new(context: &'a ApiContext) -> Self {
+        Self { context, begun: now() }
     }
 
     /// To be called between two checks, and after the last. A sleep even when others need but a moment: a task that only
@@ -128,7 +132,7 @@ impl<'a> Pace<'a> {
     async fn rest(&mut self) {
         let used = now() - self.begun;
         if used >= CHECK_TIME_LONG {
-            let _turn = self.shard.long_checks.take_one().await;
+            let _turn = self.context.long_checks.take_one().await;
             sleep(used).await;
         } else if used >= CHECK_TIME_MAX {
             sleep(Duration::from_nanos(1)).await;
@@ -145,21 +149,21 @@ struct Gate {
 }
 
 impl Gate {
-    fn find(shard: &ReplicaManager, wanted: TopicRef<'_>, view: &ProduceView) -> Self {
+    fn find(context: &ApiContext, wanted: TopicRef<'_>, view: &ProduceView) -> Self {
         if view.transactional_id().is_some() {
             return Self { topic: Err(no_transactions()) };
         }
-        let topic = topic_meant(shard, wanted).map_err(Refusal::code).map(|topic| {
-            let settings = shard.topic_settings(&topic);
+        let topic = topic_meant(context, wanted).map_err(Refusal::code).map(|topic| {
+            let settings = context.replicas.topic_settings(&topic);
             (topic, settings)
         });
         Self { topic }
     }
 
-    /// The order of the checks is Kafka's: KafkaApis, ReplicaManager, Partition, the log.
+    /// The order of the checks is Kafka's: KafkaApis, ApiContext, Partition, the log.
     fn check(
         &self,
-        shard: &ReplicaManager,
+        context: &ApiContext,
         index: i32,
         records: &Bytes,
         (acks, version): (Option<Acks>, i16),
@@ -176,8 +180,8 @@ impl Gate {
         let batch = batch.check(&limits(settings)).map_err(|error| {
             // Whether it can be appended at present is the owner's word; here it decides which fault of a bad batch is told.
             let asks_replicas = image.wal_ack == WalAck::Replica;
-            if image.leader != Some(shard.settings.node_id) {
-                Refusal { leader: shard.leader_of(&key), ..Refusal::code(ErrorCode::NotLeaderOrFollower) }
+            if image.leader != Some(context.config.node_id) {
+                Refusal { leader: context.replicas.leader_of(&key), ..Refusal::code(ErrorCode::NotLeaderOrFollower) }
             } else if acks == Acks::All
                 && asks_replicas
                 && image.isr.len() < settings.min_insync.min(image.replicas.len())
@@ -223,7 +227,7 @@ fn limits(settings: &TopicSettings) -> CheckLimits {
     }
 }
 
-async fn answer(shard: Rc<ReplicaManager>, request: Request, mut answering: Answering) -> Response {
+async fn answer(context: Rc<ApiContext>, request: Request, mut answering: Answering) -> Response {
     for order in answering.orders {
         let results = match answering.acks {
             Acks::All => request.wait_for(order).await,
@@ -246,7 +250,7 @@ async fn answer(shard: Rc<ReplicaManager>, request: Request, mut answering: Answ
         }
         response.responses[row.topic].partition_responses.push(partition_response(row.index, outcome));
     }
-    response.node_endpoints = endpoints(&shard, leaders);
+    response.node_endpoints = endpoints(&context, leaders);
     respond(&request, &response)
 }
 
@@ -295,12 +299,12 @@ fn partition_response(index: i32, outcome: Result<Produced, Refusal>) -> Partiti
     }
 }
 
-fn endpoints(shard: &ReplicaManager, leaders: Vec<BrokerId>) -> Vec<NodeEndpoint> {
+fn endpoints(context: &ApiContext, leaders: Vec<BrokerId>) -> Vec<NodeEndpoint> {
     let endpoint = |(id, host, port, rack): (BrokerId, _, u16, _)| NodeEndpoint {
         node_id: id.get(),
         host,
         port: i32::from(port),
         rack,
     };
-    shard.addresses_of(leaders).into_iter().map(endpoint).collect()
+    context.replicas.addresses_of(leaders).into_iter().map(endpoint).collect()
 }

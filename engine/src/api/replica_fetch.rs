@@ -22,15 +22,16 @@ use sakia_remote::{ObjectReference, ReferencedObject};
 use sakia_replication::fetch_table::{FetchRow, FetchTable};
 use sakia_replication::read_ahead::{Reach, Through};
 
+use super::ApiContext;
 use super::fetch::{Fetching, FetchingTopic, read_all, write};
-use crate::messages::{PartitionRead, ReadResult, Reader, ReplicaReader, Waiting};
-use crate::replica_manager::ReplicaManager;
+use crate::partition::messages::{PartitionRead, ReadResult, ReplicaReader, Waiting};
+use crate::replica_manager::messages::Reader;
 
 /// A new high watermark alone answers a follower's fetch after this wait (R9).
 const HIGH_WATERMARK_WAKE: Duration = Duration::from_millis(5);
 
 pub(super) async fn answer(
-    shard: Rc<ReplicaManager>,
+    context: Rc<ApiContext>,
     request: Request,
     state: &super::ConnectionState,
     view: &FetchView,
@@ -50,20 +51,20 @@ pub(super) async fn answer(
         wants: wanted.wants,
         through: Through::default(),
     };
-    let results = wait_for_rows(&shard, &request, &fetching, &mut table, reader).await;
+    let results = wait_for_rows(&context, &request, &fetching, &mut table, reader).await;
     let records: usize = results.iter().map(ReadResult::record_bytes).sum();
     let (results, private) = tell(&mut table, &fetching.reads, results);
     fetching.topics = topics(&table, &results);
     state.replace(table);
-    let response = write(&shard, &request, &fetching, results, Some(&private.encode()));
+    let response = write(&context, &request, &fetching, results, Some(&private.encode()));
     if let Response::Pieces(pieces) = &response {
         let whole: usize = pieces.iter().map(bytes::Bytes::len).sum();
         let control = u64::try_from(whole.saturating_sub(records)).unwrap_or(0);
-        shard.counters.replication_control_bytes_out.add(control);
-        if shard.is_in_other_zone(replica.id) {
+        context.counters.replication_control_bytes_out.add(control);
+        if context.replicas.is_in_other_zone(replica.id) {
             let asked = u64::try_from(request.frame.len()).unwrap_or(0);
-            shard.counters.bill.control_bytes.add(asked + control);
-            shard.counters.bill.record_bytes.add(u64::try_from(records).unwrap_or(0));
+            context.counters.bill.control_bytes.add(asked + control);
+            context.counters.bill.record_bytes.add(u64::try_from(records).unwrap_or(0));
         }
     }
     response
@@ -112,7 +113,7 @@ fn reads(table: &FetchTable, bytes_max: usize) -> Vec<PartitionRead> {
 }
 
 async fn wait_for_rows(
-    shard: &Rc<ReplicaManager>,
+    context: &ApiContext,
     request: &Request,
     fetching: &Fetching,
     table: &mut FetchTable,
@@ -124,7 +125,7 @@ async fn wait_for_rows(
         let waiter = Signal::new();
         let last = now() >= deadline || request.successor.is_raised();
         let parked = (!last).then(|| Waiting { session: request.session, signal: waiter.clone() });
-        let results = read_all(shard, fetching, &reader, parked).await;
+        let results = read_all(context, fetching, &reader, parked).await;
         let reach = table.ahead.look(results.iter().filter_map(|row| row.lacks));
         if results.iter().any(|row| row.error != ErrorCode::None || row.has_data()) {
             return results;

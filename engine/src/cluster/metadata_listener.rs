@@ -22,7 +22,7 @@ use tracing::{debug, info, warn};
 
 use super::Broker;
 use super::controllers::Line;
-use crate::messages::{CombinerMessage, ShardMessage};
+use crate::cluster::messages::{ClusterUpdate, CombinerUpdate};
 
 /// How long the controller may take beyond the wait it was asked for.
 const STREAM_GRACE: Duration = Duration::from_secs(10);
@@ -221,9 +221,9 @@ impl Broker {
             return self.deliver_image(epoch).await;
         }
         let events: Arc<[Event]> = events.into();
-        for shard in self.addresses.shards.iter() {
+        for shard in self.shards.iter() {
             // A shard that is gone has ended with its process.
-            let _ = shard.send(ShardMessage::Delta { index, events: events.clone() }).await;
+            let _ = shard.send(ClusterUpdate::Delta { index, events: events.clone() }).await;
         }
         self.metadata_index.store(index.get(), Ordering::Release);
         Ok(())
@@ -239,8 +239,8 @@ impl Broker {
         self.check_tier(&image)?;
         self.judge_folders(&image).await?;
         info!(broker = %self.settings.node_id, %index, topics = image.topics().len(), "metadata image");
-        for shard in self.addresses.shards.iter() {
-            let _ = shard.send(ShardMessage::Image { index, image: image.clone() }).await;
+        for shard in self.shards.iter() {
+            let _ = shard.send(ClusterUpdate::Image { index, image: image.clone() }).await;
         }
         self.delivered.set(true);
         self.metadata_index.store(index.get(), Ordering::Release);
@@ -264,7 +264,7 @@ impl Broker {
 
     /// Once per registration, when the metadata shows it: objects are named by it. And which brokers are active, when that changes.
     async fn tell_combiner(&self, epoch: BrokerEpoch) {
-        let Some(combiner) = &self.addresses.combiner else { return };
+        let Some(combiner) = &self.combiner else { return };
         if !self.delivered.get() || self.image.borrow().index.get() < epoch.get() {
             return;
         }
@@ -272,9 +272,9 @@ impl Broker {
         let active: BTreeSet<BrokerId> = self.image.borrow().active_brokers().collect();
         let (known_epoch, known_active) = self.combiner_knows.replace((Some(epoch), active.clone()));
         let remembered = self.seen.get().filter(|seen| seen.is_lost).map(|seen| seen.incarnation);
-        let registered = CombinerMessage::Registered { broker_epoch: epoch, incarnation, remembered };
+        let registered = CombinerUpdate::Registered { broker_epoch: epoch, incarnation, remembered };
         let news = (known_epoch != Some(epoch)).then_some(registered).into_iter();
-        for message in news.chain((known_active != active).then_some(CombinerMessage::Active(active))) {
+        for message in news.chain((known_active != active).then_some(CombinerUpdate::Active(active))) {
             if combiner.send(message).await.is_err() {
                 warn!(broker = %self.settings.node_id, "the combiner is gone");
             }

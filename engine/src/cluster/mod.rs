@@ -11,6 +11,7 @@ mod auto_create;
 pub mod clean_shutdown;
 mod controllers;
 mod forward;
+pub mod messages;
 pub mod metadata_listener;
 mod producer_ids;
 mod proposals;
@@ -39,8 +40,8 @@ use sakia_metadata::Image;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
+use crate::cluster::messages::{ClusterUpdate, CombinerUpdate, ControlMessage};
 use crate::cluster::store_capabilities::Confirming;
-use crate::messages::{Addresses, ControlMessage};
 pub(crate) use session::SHUTDOWN_MAX;
 
 pub use clean_shutdown::leave_clean_stop;
@@ -60,8 +61,10 @@ pub struct BrokerControl {
     pub settings: Arc<Settings>,
     /// Messages in.
     pub inbox: Receiver<ControlMessage>,
-    /// The other threads.
-    pub addresses: Addresses,
+    /// The mailboxes of the shards, by shard number.
+    pub shards: Arc<[Sender<ClusterUpdate>]>,
+    /// The combiner's mailbox, or `None` if the remote WAL is disabled.
+    pub combiner: Option<Sender<CombinerUpdate>>,
     /// Per owner shard: index of the metadata that it has applied; negative before the first.
     pub applied: Arc<[Arc<AtomicI64>]>,
     /// Written here: index of the metadata that was handed to the shards (the combiner puts it into manifests).
@@ -97,7 +100,8 @@ pub struct Stopped {
 /// A broker as its control shard sees it.
 struct Broker {
     settings: Arc<Settings>,
-    addresses: Addresses,
+    shards: Arc<[Sender<ClusterUpdate>]>,
+    combiner: Option<Sender<CombinerUpdate>>,
     applied: Arc<[Arc<AtomicI64>]>,
     metadata_index: Arc<AtomicI64>,
     folder: PathBuf,
@@ -165,7 +169,8 @@ pub async fn run(start: BrokerControl) -> Stopped {
     let broker = Rc::new(Broker {
         controllers: Controllers::new(&start.settings),
         settings: start.settings,
-        addresses: start.addresses,
+        shards: start.shards,
+        combiner: start.combiner,
         applied: start.applied,
         metadata_index: start.metadata_index,
         folder: start.folder,

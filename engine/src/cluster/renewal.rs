@@ -12,13 +12,13 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sakia_io::{Moment, now, oneshot, random_bytes, sleep, timeout};
+use sakia_io::{Moment, Sender, now, oneshot, random_bytes, sleep, timeout};
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 use tracing::{info, warn};
 
 use super::Broker;
+use crate::cluster::messages::ClusterUpdate;
 use crate::cluster::session::SHUTDOWN_MAX;
-use crate::messages::{Addresses, ShardMessage};
 
 /// Longest such pause; after as long without one the next comes at once. Meanwhile followers get record bytes.
 const RENEWAL_PAUSE_MAX: Duration = Duration::from_mins(10);
@@ -110,7 +110,7 @@ impl Broker {
     }
 
     async fn leave(&self, epoch: BrokerEpoch) {
-        hand_over(&self.addresses).await;
+        hand_over(&self.shards).await;
         self.leaving.set(Some(epoch));
         self.session_wake.wake();
         let gone = async {
@@ -122,19 +122,19 @@ impl Broker {
             warn!(broker = %self.settings.node_id, "the controller has not let this registration go yet");
         }
         // What is still led here is served, however long the controller takes.
-        for shard in self.addresses.shards.iter() {
-            let _ = shard.send(ShardMessage::Resume).await;
+        for shard in self.shards.iter() {
+            let _ = shard.send(ClusterUpdate::Resume).await;
         }
     }
 }
 
 /// Nothing more is appended, and followers get everything that was: whoever leads next has what acks=1 acknowledged.
-pub async fn hand_over(addresses: &Addresses) {
+pub async fn hand_over(shards: &[Sender<ClusterUpdate>]) {
     let mut answers = Vec::new();
     let asked = timeout(HAND_OVER_LIMIT, async {
-        for shard in addresses.shards.iter() {
+        for shard in shards {
             let (reply, answer) = oneshot();
-            if shard.send(ShardMessage::HandOver { reply }).await.is_ok() {
+            if shard.send(ClusterUpdate::HandOver { reply }).await.is_ok() {
                 answers.push(answer);
             }
         }

@@ -18,8 +18,8 @@ use tracing::warn;
 
 use super::Broker;
 use super::controllers::Line;
+use crate::cluster::messages::RunPlace;
 use crate::cluster::proposals::{ALTER_PARTITION_MAX, PROPOSALS_PER_REQUEST_MAX};
-use crate::messages::RunPlace;
 
 type Waiting = (RunPlace, NewRun, Reply<ErrorCode>);
 

@@ -61,7 +61,7 @@ impl Broker {
     /// Works until this broker's partition stands.
     pub(super) async fn bring_wal_topic(self: Rc<Self>) {
         // A read replica uploads nothing.
-        if self.addresses.combiner.is_none() || self.settings.wal.copies_kept.is_some() {
+        if self.combiner.is_none() || self.settings.wal.copies_kept.is_some() {
             return;
         }
         let patient_until = now() + WAL_TOPIC_PATIENCE;

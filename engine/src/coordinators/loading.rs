@@ -1,6 +1,6 @@
 //! A group coordinator begins: its partition of the offsets topic is replayed into it.
 //!
-//! Path: `Coordination::lead` → [`load`] → sound batches of the log → `Coordinator::replay` → `Coordinator::loaded`.
+//! Path: `CoordinatorRuntime::lead` → [`load`] → sound batches of the log → `Coordinator::replay` → `Coordinator::loaded`.
 //! Damaged bytes cost the commits that stood in them and nothing else. Kafka's older coordinator leaves out whatever follows them, and its newer
 //! one refuses every group of the partition until another broker leads it.
 //!
@@ -11,16 +11,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_io::sleep;
 use sakia_log::{AtLeastOne, LogError, LogRead};
 use sakia_protocol::batch::{ScanEnd, StoredBatch, for_each_record, headers, scan};
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta};
 use tracing::{error, info, warn};
 
-use super::{OFFSETS_TOPIC, clock};
+use super::{CoordinatorRuntime, clock};
 use crate::partition::leader::DECOMPRESSED_BYTES_MAX;
 use crate::partition::{Partition, read_error};
-use crate::replica_manager::ReplicaManager;
 
 /// Bytes of the offsets topic read at once when a coordinator loads.
 const REPLAY_BYTES: usize = 1 << 20;
@@ -32,10 +32,10 @@ const RETRY: Duration = Duration::from_secs(1);
 const REFUSALS_MAX: u32 = 30;
 
 /// Replays the partition into its coordinator, which then takes requests.
-pub(super) async fn load(shard: Rc<ReplicaManager>, partition: Rc<Partition>, epoch: LeaderEpoch) {
+pub(super) async fn load(runtime: Rc<CoordinatorRuntime>, partition: Rc<Partition>, epoch: LeaderEpoch) {
     let log = partition.log();
     let (mut from, end) = (log.start(), log.appended());
-    let loading = Loading { shard, partition: partition.clone(), epoch };
+    let loading = Loading { runtime, partition: partition.clone(), epoch };
     let (mut lost, mut refusals) = (Lost::default(), 0);
     while from < end {
         let below = log.stored().min(end);
@@ -63,14 +63,14 @@ pub(super) async fn load(shard: Rc<ReplicaManager>, partition: Rc<Partition>, ep
 }
 
 struct Loading {
-    shard: Rc<ReplicaManager>,
+    runtime: Rc<CoordinatorRuntime>,
     partition: Rc<Partition>,
     epoch: LeaderEpoch,
 }
 
 impl Loading {
     fn goes_on(&self) -> bool {
-        self.shard.coordination.is_led(self.partition.key(), self.epoch)
+        self.runtime.is_led(self.partition.key(), self.epoch)
     }
 
     /// Replays what follows. Returns where to go on, and what was lost so far.
@@ -104,7 +104,7 @@ impl Loading {
     /// Replays one batch, unless another leadership began meanwhile: its coordinator may have loaded already.
     fn replay(&self, batch: &[u8]) {
         let index = self.partition.key().partition;
-        let mut coordinators = self.shard.coordination.coordinators.borrow_mut();
+        let mut coordinators = self.runtime.coordinators.borrow_mut();
         let Some(coordinator) = coordinators.get_mut(index).filter(|_| self.goes_on()) else { return };
         let read = for_each_record(batch, DECOMPRESSED_BYTES_MAX, |placed| {
             let Some(key) = placed.record.key else { return };
@@ -120,12 +120,12 @@ impl Loading {
 
     fn end(&self, lost: Lost) {
         lost.tell(&self.partition);
-        let (coordination, index) = (&self.shard.coordination, self.partition.key().partition);
-        if let Some(coordinator) = coordination.coordinators.borrow_mut().get_mut(index) {
+        let (runtime, index) = (&self.runtime, self.partition.key().partition);
+        if let Some(coordinator) = runtime.coordinators.borrow_mut().get_mut(index) {
             coordinator.loaded(clock());
             info!(partition = %index, groups = coordinator.len(), "group coordinator is ready");
         }
-        coordination.wake.wake();
+        runtime.wake.wake();
     }
 }
 

@@ -12,15 +12,16 @@ mod loading;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_config::Settings;
+use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_coordinator::coordinators::Coordinators;
 use sakia_coordinator::limits::RETENTION_LOOK;
 use sakia_coordinator::{Append, Clock, Effects, GroupAnswer, GroupRecord, GroupRequest, GroupSettings, Ticket};
 use sakia_io::sync::notify::Wake;
-use sakia_io::{Class, Reply, now, sleep, spawn, timeout, wall_clock_ms};
+use sakia_io::{Class, Reply, Sender, now, sleep, spawn, timeout, wall_clock_ms};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord};
 use sakia_protocol::ids::{LeaderEpoch, PartitionIndex, PartitionKey};
@@ -28,8 +29,8 @@ use tracing::debug;
 
 use super::partition::{Appending, Partition};
 use crate::counters::replicas::GroupGauges;
-use crate::messages::{Acks, Refusal};
-use crate::replica_manager::ReplicaManager;
+use crate::partition::messages::{Acks, Refusal};
+use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use crate::server::shard_metrics::number;
 
 /// Bytes of records that a group coordinator puts into one batch; more go into several. One record above it is refused
@@ -40,11 +41,18 @@ const _: () = assert!(GROUP_BATCH_BYTES_MAX < sakia_network::peer::PEER_ANSWER_B
 /// How long a commit of offsets or of a group's state may take until its members are told that it failed.
 const OFFSETS_COMMIT_LIMIT: Duration = Duration::from_secs(5);
 
-/// The topic of committed offsets and groups.
-pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
+/// A group request for the coordinator of one `__consumer_offsets` partition.
+pub struct CoordinatorRequest {
+    pub key: PartitionKey,
+    pub request: GroupRequest,
+    pub reply: Reply<GroupAnswer>,
+}
 
 /// Coordinators of the `__consumer_offsets` partitions led on one shard.
-pub struct Coordination {
+pub struct CoordinatorRuntime {
+    replicas: Rc<ReplicaManager>,
+    /// The coordinator runtimes of all shards, by shard number.
+    shards: Arc<[Sender<CoordinatorRequest>]>,
     coordinators: RefCell<Coordinators>,
     waiting: RefCell<BTreeMap<Ticket, Reply<GroupAnswer>>>,
     led: RefCell<BTreeMap<PartitionKey, LeaderEpoch>>,
@@ -52,11 +60,26 @@ pub struct Coordination {
     wake: Wake,
 }
 
-impl Coordination {
+impl ReplicaListener for CoordinatorRuntime {
+    fn on_become_leader(self: Rc<Self>, partition: &Rc<Partition>, epoch: LeaderEpoch) {
+        self.lead(partition, epoch);
+    }
+
+    fn on_resign_leadership(self: Rc<Self>, key: PartitionKey) {
+        self.resign(key);
+    }
+
+    fn on_topic_deleted(self: Rc<Self>, topic: &str) {
+        let effects = self.coordinators.borrow_mut().on_topic_deleted(topic, clock());
+        self.carry_out_all(effects);
+    }
+}
+
+impl CoordinatorRuntime {
     /// No coordinators yet.
     #[must_use]
-    pub fn new(settings: &Settings) -> Self {
-        let groups = &settings.groups;
+    pub fn new(replicas: Rc<ReplicaManager>, shards: Arc<[Sender<CoordinatorRequest>]>) -> Self {
+        let groups = &replicas.settings.groups;
         let settings = GroupSettings {
             initial_rebalance_delay: groups.initial_delay,
             session_timeout_min: groups.session_min,
@@ -66,6 +89,8 @@ impl Coordination {
             ..GroupSettings::default()
         };
         Self {
+            replicas,
+            shards,
             coordinators: RefCell::new(Coordinators::new(settings)),
             waiting: RefCell::default(),
             led: RefCell::default(),
@@ -74,23 +99,28 @@ impl Coordination {
         }
     }
 
-    /// Takes a request for the coordinator of this partition.
-    pub(crate) fn take(
-        &self,
-        shard: &Rc<ReplicaManager>,
-        key: PartitionKey,
-        request: GroupRequest,
-        reply: Reply<GroupAnswer>,
-    ) {
+    /// Sends a request to the shard that owns its partition, waiting for mailbox capacity. A request for this shard
+    /// bypasses the mailbox. Returns `false` if the owning shard has stopped.
+    pub(crate) async fn deliver(self: &Rc<Self>, request: CoordinatorRequest) -> bool {
+        let owner = self.replicas.placement.owner(&request.key);
+        if owner == self.replicas.id {
+            self.handle(request);
+            return true;
+        }
+        self.shards[owner.index()].send(request).await.is_ok()
+    }
+
+    /// Handles a request for a partition that this shard owns.
+    pub(crate) fn handle(self: &Rc<Self>, CoordinatorRequest { key, request, reply }: CoordinatorRequest) {
         let ticket = Ticket(self.next_ticket.get());
         self.next_ticket.set(ticket.0 + 1);
         self.waiting.borrow_mut().insert(ticket, reply);
         let effects = self.coordinators.borrow_mut().handle(key.partition, ticket, request, clock());
-        self.carry_out(shard, key, effects);
+        self.carry_out(key, effects);
     }
 
     /// A partition is led here: if it is one of the offsets topic, its coordinator loads.
-    pub(crate) fn lead(&self, shard: &Rc<ReplicaManager>, partition: &Rc<Partition>, epoch: LeaderEpoch) {
+    fn lead(self: &Rc<Self>, partition: &Rc<Partition>, epoch: LeaderEpoch) {
         if partition.topic() != OFFSETS_TOPIC {
             return;
         }
@@ -98,19 +128,19 @@ impl Coordination {
         if self.is_led(key, epoch) {
             return;
         }
-        self.resign(shard, key);
+        self.resign(key);
         debug!(partition = %key.partition, %epoch, "group coordinator loads");
         self.led.borrow_mut().insert(key, epoch);
         self.coordinators.borrow_mut().lead(key.partition);
-        spawn(Class::Foreground, loading::load(shard.clone(), partition.clone(), epoch)).detach();
+        spawn(Class::Foreground, loading::load(self.clone(), partition.clone(), epoch)).detach();
     }
 
     /// A partition, of whichever topic, is no longer led here.
-    pub(crate) fn resign(&self, shard: &Rc<ReplicaManager>, key: PartitionKey) {
+    fn resign(self: &Rc<Self>, key: PartitionKey) {
         if self.led.borrow_mut().remove(&key).is_some() {
             debug!(partition = %key.partition, "group coordinator resigns");
             let effects = self.coordinators.borrow_mut().resign(key.partition);
-            self.carry_out(shard, key, effects);
+            self.carry_out(key, effects);
         }
     }
 
@@ -129,24 +159,24 @@ impl Coordination {
     }
 
     /// Sends answers, appends records.
-    fn carry_out(&self, shard: &Rc<ReplicaManager>, key: PartitionKey, effects: Effects) {
+    fn carry_out(self: &Rc<Self>, key: PartitionKey, effects: Effects) {
         for (ticket, answer) in effects.answers {
             if let Some(reply) = self.waiting.borrow_mut().remove(&ticket) {
                 let _ = reply.send(answer);
             }
         }
         for append in effects.appends {
-            self.append(shard, key, append);
+            self.append(key, append);
         }
         self.wake.wake();
     }
 
     /// Appends at once, in order; the commit is awaited in a task of its own.
-    fn append(&self, shard: &Rc<ReplicaManager>, key: PartitionKey, append: Append) {
+    fn append(self: &Rc<Self>, key: PartitionKey, append: Append) {
         let Some(epoch) = self.led.borrow().get(&key).copied() else { return };
         let number = append.number;
-        let begun = begin(shard, key, &append);
-        let shard = shard.clone();
+        let begun = begin(&self.replicas, key, &append);
+        let runtime = self.clone();
         spawn(Class::Foreground, async move {
             let stored = match begun {
                 Err(refusal) => Err(refusal.code),
@@ -158,57 +188,48 @@ impl Coordination {
             if let Err(code) = stored {
                 debug!(partition = %key.partition, code = code.name(), "records of a group could not be stored");
             }
-            let coordination = &shard.coordination;
-            if coordination.is_led(key, epoch) {
-                let effects =
-                    coordination.coordinators.borrow_mut().append_finished(key.partition, number, stored, clock());
-                coordination.carry_out(&shard, key, effects);
+            if runtime.is_led(key, epoch) {
+                let effects = runtime.coordinators.borrow_mut().append_finished(key.partition, number, stored, clock());
+                runtime.carry_out(key, effects);
             }
         })
         .detach();
     }
 
     /// Lets coordinators act when their time has come, for ever.
-    pub(crate) async fn keep_time(shard: Rc<ReplicaManager>) {
-        let coordination = &shard.coordination;
+    pub(crate) async fn keep_time(self: Rc<Self>) {
         loop {
-            let deadline = coordination.coordinators.borrow().next_deadline();
+            let deadline = self.coordinators.borrow().next_deadline();
             match deadline {
-                None => coordination.wake.wait().await,
+                None => self.wake.wait().await,
                 Some(deadline) => {
                     let left = deadline.saturating_sub(now().as_duration());
-                    let _ = timeout(left, coordination.wake.wait()).await;
+                    let _ = timeout(left, self.wake.wait()).await;
                 }
             }
             if deadline.is_none_or(|deadline| now().as_duration() < deadline) {
                 continue;
             }
-            let due = coordination.coordinators.borrow_mut().on_time(clock());
-            coordination.carry_out_all(&shard, due);
+            let due = self.coordinators.borrow_mut().on_time(clock());
+            self.carry_out_all(due);
         }
     }
 
     /// Forgets offsets past their retention, for ever.
-    pub(crate) async fn keep_retention(shard: Rc<ReplicaManager>) {
+    pub(crate) async fn keep_retention(self: Rc<Self>) {
         loop {
             sleep(RETENTION_LOOK).await;
-            let expired = shard.coordination.coordinators.borrow_mut().expire_offsets(clock());
-            shard.coordination.carry_out_all(&shard, expired);
+            let expired = self.coordinators.borrow_mut().expire_offsets(clock());
+            self.carry_out_all(expired);
         }
     }
 
-    /// A topic is gone: groups forget how far they have read it.
-    pub(crate) fn topic_deleted(&self, shard: &Rc<ReplicaManager>, topic: &str) {
-        let forgotten = self.coordinators.borrow_mut().on_topic_deleted(topic, clock());
-        self.carry_out_all(shard, forgotten);
-    }
-
-    fn carry_out_all(&self, shard: &Rc<ReplicaManager>, by_partition: Vec<(PartitionIndex, Effects)>) {
-        let topic_id = shard.with_image(|image| image.topic_named(OFFSETS_TOPIC).map(|topic| topic.id));
+    fn carry_out_all(self: &Rc<Self>, by_partition: Vec<(PartitionIndex, Effects)>) {
+        let topic_id = self.replicas.with_image(|image| image.topic_named(OFFSETS_TOPIC).map(|topic| topic.id));
         // Without the topic its partitions are about to be resigned.
         let Some(topic_id) = topic_id else { return };
         for (partition, effects) in by_partition {
-            self.carry_out(shard, PartitionKey { topic_id, partition }, effects);
+            self.carry_out(PartitionKey { topic_id, partition }, effects);
         }
     }
 }

@@ -8,7 +8,7 @@ use sakia_io::{Answer, Reply, Signal, oneshot};
 use sakia_protocol::ids::Offset;
 use sakia_protocol::planted::{Planted, is_planted};
 
-use crate::messages::Waiting;
+use crate::partition::messages::Waiting;
 
 /// Readers that changes of one partition wake. At the bound a further one waits for its time (`fetch.max.wait.ms`), then reads.
 const WAITERS_PER_PARTITION_MAX: usize = 4096;

@@ -23,7 +23,7 @@ use sakia_replication::{FetchedSlice, GetFailure, IndexedSlice, Offer};
 use tracing::{debug, error, info, warn};
 
 use super::{Partition, Role};
-use crate::messages::{FetcherMessage, Followed, Replicated, ReplicatedBytes};
+use crate::partition::messages::{FetcherMessage, Followed, Replicated, ReplicatedBytes};
 use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::reader::Beginning;
 

@@ -11,7 +11,7 @@ use sakia_protocol::ids::Offset;
 use sakia_remote::tier::Aborted;
 
 use super::Partition;
-use crate::messages::ReadResult;
+use crate::partition::messages::ReadResult;
 use crate::tiered_storage::transactions::Transactions;
 
 impl Partition {

@@ -23,8 +23,10 @@ use sakia_replication::{
 use tracing::debug;
 
 use super::{Partition, Role, clock};
-use crate::messages::{Acks, PartitionRead, Produced, PublishedSlice, Refusal, ReplicaReader, ReturnedRange};
 use crate::partition::delayed::{Reached, Until};
+use crate::partition::messages::{
+    Acks, PartitionRead, Produced, PublishedSlice, Refusal, ReplicaReader, ReturnedRange,
+};
 use crate::replica_manager::ReplicaManager;
 use crate::replica_manager::isr_proposals::Verdict;
 

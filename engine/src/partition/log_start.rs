@@ -15,7 +15,7 @@ use sakia_protocol::ids::Offset;
 use tracing::info;
 
 use super::{Partition, Role};
-use crate::messages::Refusal;
+use crate::partition::messages::Refusal;
 use crate::replica_manager::ReplicaManager;
 
 /// Between looks at the starts of followers.

@@ -14,11 +14,14 @@ pub mod last_stable_offset;
 pub mod leader;
 pub mod leadership_transfer;
 pub mod log_start;
+pub mod messages;
 pub mod object_ack;
 pub mod read;
 pub mod read_replica;
 pub mod recovery;
 pub mod wal_hooks;
+
+use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 
 use fallback_log::ByteLines;
 pub(crate) use leader::{Appending, ReplicaRow};
@@ -38,9 +41,9 @@ use tracing::info;
 
 use crate::counters::TopicCounters;
 use crate::counters::replicas::PartitionFigures;
-use crate::messages::FetcherMessage;
 use crate::partition::delayed::{Reached, Until, Waiters};
-use crate::replica_manager::{ReplicaManager, WAL_METADATA_TOPIC};
+use crate::partition::messages::FetcherMessage;
+use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::TierIndex;
 use crate::tiered_storage::metrics::TierFigures;
 use sakia_config::TopicSettings;

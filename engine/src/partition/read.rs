@@ -10,7 +10,9 @@ use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UP
 use sakia_replication::read_replica::{Direction, FollowerRead, follower_read, preferred_replica};
 
 use super::{Partition, Role, clock};
-use crate::messages::{ConsumerReader, LogAnswer, PartitionRead, Question, ReadResult, Refusal, TierSearch, Waiting};
+use crate::partition::messages::{
+    ConsumerReader, LogAnswer, PartitionRead, Question, ReadResult, Refusal, TierSearch, Waiting,
+};
 use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::batches::Wanted;
 use crate::tiered_storage::reader::FromTier;

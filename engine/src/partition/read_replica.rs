@@ -14,7 +14,7 @@ use sakia_replication::copies::{CopyRead, copy_read};
 use tracing::info;
 
 use super::{Partition, Role, clock};
-use crate::messages::{ConsumerReader, ReadResult};
+use crate::partition::messages::{ConsumerReader, ReadResult};
 use crate::replica_manager::ReplicaManager;
 
 impl Partition {

@@ -14,7 +14,7 @@ use sakia_protocol::ids::PartitionKey;
 use sakia_replication::IndexedSlice;
 
 use super::Partition;
-use crate::messages::ReadResult;
+use crate::partition::messages::ReadResult;
 use crate::tiered_storage::batches::Wanted;
 
 /// The future that [`WalWriter::commit_log_start`] returns.

@@ -20,10 +20,9 @@ use sakia_replication::{Admission, GetFailure, GetTrouble, GetVerdict};
 use tracing::warn;
 
 use super::combiner::{Combiner, Matter};
-use crate::messages::{Named, Replicated, ReplicatedBytes, ShardMessage, WantedObject, WantedSlice};
-
-/// A follower takes longer to write a slice of so many bytes than to fetch once more: other partitions do not wait for it.
-pub const LONG_SLICE_BYTES: u64 = 64 << 10;
+use crate::partition::messages::{Replicated, ReplicatedBytes};
+use crate::remote_wal::messages::RemoteWalMessage;
+use crate::replica_fetcher::download::{LONG_SLICE_BYTES, Named, WantedObject, WantedSlice};
 
 /// Why an object could not be used.
 enum ReadFailure {
@@ -163,7 +162,7 @@ impl Combiner {
 
     async fn send(&self, by_shard: BTreeMap<usize, Vec<Replicated>>) {
         for (shard, rows) in by_shard {
-            let _ = self.shards[shard].send(ShardMessage::Replicated(rows)).await;
+            let _ = self.shards[shard].send(RemoteWalMessage::Downloaded(rows)).await;
         }
     }
 }

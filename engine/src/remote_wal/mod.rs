@@ -4,6 +4,7 @@ pub mod combiner;
 pub mod cost_meter;
 pub mod downloader;
 pub mod gc;
+pub mod messages;
 pub mod metadata_topic;
 pub mod object_ack;
 pub mod recovery;

@@ -7,28 +7,34 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
-use sakia_io::LogRateLimiter;
 use sakia_io::sync::semaphore::Room;
+use sakia_io::{LogRateLimiter, Sender};
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::ids::{LeaderEpoch, PartitionKey};
 use sakia_replication::IndexedSlice;
 
+use super::gc::shard_queries;
+use super::messages::{CombinerMessage, RemoteWalMessage};
 use super::metadata_topic::writer;
-use super::object_ack::backfill::{self, Backfill};
-use super::object_ack::{disk_upload, log_start, recovery};
+use super::object_ack::backfill::Backfill;
+use super::object_ack::{backfill, disk_upload, log_start, recovery};
 use super::slice_reader::SliceReader;
 use super::tiered_view::TieredView;
 use super::unclean_recovery;
-use crate::messages::ReadResult;
 use crate::partition::Partition;
+use crate::partition::messages::ReadResult;
 use crate::partition::wal_hooks::{BackfillReader, LeaderRecoveryHandler, LogStartCommit, WalWriter};
 use crate::replica_manager::ReplicaManager;
+use crate::replica_manager::messages::ReplicaMessage;
 use crate::tiered_storage::batches::Wanted;
 
 /// The remote WAL service of one shard.
 pub struct RemoteWal {
     pub(super) replicas: Rc<ReplicaManager>,
+    /// The remote WAL services of all shards, by shard number.
+    pub(super) shards: Arc<[Sender<RemoteWalMessage>]>,
     pub(super) tiered: TieredView,
     pub(super) slice_reader: SliceReader,
     /// Limits how many logs are backfilled at once.
@@ -57,17 +63,62 @@ pub(super) struct PartitionWalState {
 
 impl RemoteWal {
     /// Creates the service and connects it to the partitions of `replicas`.
-    pub(crate) fn new(replicas: Rc<ReplicaManager>) -> Rc<Self> {
+    pub(crate) fn new(
+        replicas: Rc<ReplicaManager>,
+        shards: Arc<[Sender<RemoteWalMessage>]>,
+        combiner: Option<Sender<CombinerMessage>>,
+    ) -> Rc<Self> {
         let service = Rc::new(Self {
             tiered: TieredView::new(replicas.clone()),
-            slice_reader: SliceReader::new(replicas.addresses.combiner.clone()),
+            slice_reader: SliceReader::new(combiner),
             backfill_permits: Room::new(backfill::MAX_CONCURRENT_BACKFILLS),
             is_expiring_epochs: Cell::default(),
             partitions: RefCell::default(),
             replicas,
+            shards,
         });
         service.replicas.wal_hooks.install(&service);
         service
+    }
+
+    /// Handles a message from the combiner or from another shard without waiting.
+    pub(crate) fn handle(&self, message: RemoteWalMessage) {
+        let replicas = &self.replicas;
+        match message {
+            RemoteWalMessage::Published(slices) => {
+                replicas.note_write_traffic();
+                for slice in slices {
+                    if let Some(partition) = replicas.partition(&slice.key) {
+                        partition.published(replicas, &slice);
+                    }
+                }
+            }
+            RemoteWalMessage::Returned(ranges) => {
+                for range in ranges {
+                    if let Some(partition) = replicas.partition(&range.key) {
+                        partition.returned(&range);
+                    }
+                }
+            }
+            RemoteWalMessage::Downloaded(slices) => replicas.handle(ReplicaMessage::Replicated(slices)),
+            RemoteWalMessage::Announce(objects) => writer::submit(self, objects),
+            RemoteWalMessage::WriteAnnouncements { key, objects } => writer::append(replicas, key, &objects),
+            RemoteWalMessage::AreFree { slices, reply } => {
+                let _ = reply.send(shard_queries::are_deletable(replicas, &slices));
+            }
+            RemoteWalMessage::IsOver { stream, reply } => {
+                let _ = reply.send(shard_queries::is_stream_superseded(replicas, stream));
+            }
+            RemoteWalMessage::Incarnations { reply } => {
+                let _ = reply.send(shard_queries::referenced_incarnations(replicas));
+            }
+            RemoteWalMessage::LogStates { reply } => {
+                let _ = reply.send(shard_queries::checkpoint_log_states(replicas));
+            }
+            RemoteWalMessage::Deleted { partitions, reply } => {
+                let _ = reply.send(shard_queries::deleted_partitions(replicas, partitions));
+            }
+        }
     }
 
     /// Returns the state of a partition, if it has any.
@@ -99,7 +150,7 @@ impl WalWriter for RemoteWal {
     }
 
     fn slices_discarded(&self, slices: Vec<IndexedSlice>) {
-        writer::report_discarded(&self.replicas, slices);
+        writer::report_discarded(self, slices);
     }
 
     fn retention_applied(self: Rc<Self>) {

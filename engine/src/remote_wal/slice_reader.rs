@@ -16,9 +16,9 @@ use sakia_remote::continuation::PlacedSlice;
 use sakia_remote::history::Hole;
 use sakia_remote::object::SliceHeader;
 
-use crate::messages::{CombinerMessage, SliceError};
 use crate::partition::Partition;
 use crate::partition::recovery::{RecoveredAppendError, WRITE_POLL_INTERVAL};
+use crate::remote_wal::messages::{CombinerMessage, SliceError};
 
 /// The most slices that a shard is reading or has read without appending them yet. A slice holds at most
 /// `LEND_BYTES_MAX` bytes plus one batch.

@@ -19,8 +19,8 @@ use tracing::{info, warn};
 use super::RemoteWal;
 use super::recovery::wal_scan::SEARCH_MAX;
 use super::slice_reader::WalRecoveryError;
-use crate::messages::{CombinerMessage, SearchOrder};
 use crate::partition::Partition;
+use crate::remote_wal::messages::{CombinerMessage, SearchOrder};
 
 /// Returns whether the leadership that `record` describes must wait for unclean recovery.
 pub(super) fn is_needed(wal: &RemoteWal, partition: &Partition, record: &PartitionImage) -> bool {

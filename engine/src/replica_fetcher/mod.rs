@@ -6,6 +6,7 @@
 //! Invariant: a fetcher fetches only from stored ends (Rule: R1), and hands on a row only under the generation for which it was
 //! asked (R7).
 
+pub mod download;
 mod reading;
 mod session;
 mod table;
@@ -16,18 +17,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sync::notify::Wake;
-use sakia_io::{Class, Moment, spawn};
+use sakia_io::{Class, Moment, Sender, spawn};
 use sakia_protocol::ids::{BrokerId, PartitionKey};
 
-use crate::messages::{FetcherMessage, Followed};
-use crate::replica_manager::ReplicaManager;
+use crate::partition::messages::{FetcherMessage, FetcherUpdate, Followed};
+use crate::replica_manager::{ReplicaListener, ReplicaManager};
+use download::WantedObject;
 
 pub use reading::Place;
 use reading::Reading;
 
-/// The fetchers that live on one shard.
-#[derive(Default)]
-pub struct Fetchers {
+/// Runs the replica fetchers of one shard, one per leader broker.
+pub struct ReplicaFetcherManager {
+    replicas: Rc<ReplicaManager>,
+    /// The downloader's mailbox, or `None` if the remote WAL is disabled.
+    downloads: Option<Sender<Vec<WantedObject>>>,
     by_leader: RefCell<BTreeMap<BrokerId, Rc<Fetcher>>>,
 }
 
@@ -42,6 +46,7 @@ struct Entry {
 /// The fetcher of one leader.
 struct Fetcher {
     leader: BrokerId,
+    downloads: Option<Sender<Vec<WantedObject>>>,
     entries: RefCell<BTreeMap<PartitionKey, Entry>>,
     /// Raised when an entry changed, or the leader's address may have.
     wake: Wake,
@@ -60,10 +65,23 @@ struct Fetcher {
     finds_ranges: Cell<bool>,
 }
 
-impl Fetchers {
-    /// An owner shard speaks about one of its partitions.
-    pub fn tell(&self, shard: &Rc<ReplicaManager>, leader: BrokerId, message: FetcherMessage) {
-        let fetcher = self.of(shard, leader);
+impl ReplicaListener for ReplicaFetcherManager {
+    fn on_brokers_changed(self: Rc<Self>) {
+        for fetcher in self.by_leader.borrow().values() {
+            fetcher.wake.wake();
+        }
+    }
+}
+
+impl ReplicaFetcherManager {
+    #[must_use]
+    pub fn new(replicas: Rc<ReplicaManager>, downloads: Option<Sender<Vec<WantedObject>>>) -> Self {
+        Self { replicas, downloads, by_leader: RefCell::default() }
+    }
+
+    /// Applies an update from a follower partition, and starts the fetcher for its leader if necessary.
+    pub fn handle(&self, FetcherUpdate { leader, message }: FetcherUpdate) {
+        let fetcher = self.fetcher_for(leader);
         match message {
             FetcherMessage::Follow(followed) => {
                 let mut entries = fetcher.entries.borrow_mut();
@@ -89,18 +107,12 @@ impl Fetchers {
         fetcher.wake.wake();
     }
 
-    /// A broker's registration or address changed.
-    pub fn brokers_changed(&self) {
-        for fetcher in self.by_leader.borrow().values() {
-            fetcher.wake.wake();
-        }
-    }
-
-    fn of(&self, shard: &Rc<ReplicaManager>, leader: BrokerId) -> Rc<Fetcher> {
+    fn fetcher_for(&self, leader: BrokerId) -> Rc<Fetcher> {
         let mut fetchers = self.by_leader.borrow_mut();
         let fetcher = fetchers.entry(leader).or_insert_with(|| {
             let fetcher = Rc::new(Fetcher {
                 leader,
+                downloads: self.downloads.clone(),
                 entries: RefCell::default(),
                 wake: Wake::default(),
                 anew: Cell::new(false),
@@ -111,7 +123,7 @@ impl Fetchers {
                 out_of_range: RefCell::default(),
                 finds_ranges: Cell::new(false),
             });
-            spawn(Class::Foreground, session::run(shard.clone(), fetcher.clone())).detach();
+            spawn(Class::Foreground, session::run(self.replicas.clone(), fetcher.clone())).detach();
             fetcher
         });
         fetcher.clone()

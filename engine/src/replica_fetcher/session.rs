@@ -23,14 +23,14 @@ use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRe
 use sakia_remote::wal_tag::{FetchPlace, WalRequest, WalResponse, Wants};
 use tracing::{debug, info, warn};
 
+use super::download::LONG_SLICE_BYTES;
 use super::table::{Row, Table};
 use super::{Entry, Fetcher};
-use crate::messages::{
-    CombinerMessage, Followed, Named, Replicated, ReplicatedBytes, ShardMessage, WantedObject, WantedSlice,
-};
+use crate::partition::messages::{Followed, Replicated, ReplicatedBytes};
 use crate::placement::ShardId;
-use crate::remote_wal::downloader::LONG_SLICE_BYTES;
+use crate::replica_fetcher::download::{Named, WantedObject, WantedSlice};
 use crate::replica_manager::ReplicaManager;
+use crate::replica_manager::messages::ReplicaMessage;
 
 /// Version of the replica's Fetch: topic ids, replica epochs, our tagged field.
 const FETCH_VERSION: i16 = 17;
@@ -305,7 +305,7 @@ async fn take(
             let what = ReplicatedBytes::News { high_watermark: row.high_watermark, log_start: row.log_start };
             by_shard.entry(row.followed.shard).or_default().push(replicated(&row.followed, what));
         }
-        read_objects(shard, fetcher, table, wal).await;
+        read_objects(fetcher, table, wal).await;
     }
     let mut out_of_range = Vec::new();
     for topic in response.responses {
@@ -337,7 +337,7 @@ fn replicated(followed: &Followed, what: ReplicatedBytes) -> Replicated {
 
 async fn deliver(shard: &Rc<ReplicaManager>, by_shard: BTreeMap<ShardId, Vec<Replicated>>) {
     for (owner, rows) in by_shard {
-        shard.deliver(owner, ShardMessage::Replicated(rows)).await;
+        shard.deliver(owner, ReplicaMessage::Replicated(rows)).await;
     }
 }
 
@@ -384,8 +384,8 @@ fn rest(fetcher: &Fetcher, followed: &Followed) {
 }
 
 /// One GET per object: everything followed here may want a slice of it, once the leader has compared the logs.
-async fn read_objects(shard: &Rc<ReplicaManager>, fetcher: &Fetcher, table: &RefCell<Table>, wal: WalResponse) {
-    let (Some(combiner), Some(newest)) = (&shard.addresses.combiner, wal.objects.last()) else { return };
+async fn read_objects(fetcher: &Fetcher, table: &RefCell<Table>, wal: WalResponse) {
+    let (Some(downloads), Some(newest)) = (&fetcher.downloads, wal.objects.last()) else { return };
     fetcher.bucket.set(Some(newest.object.bucket));
     let mut named = wal.named.iter().peekable();
     let wanted: Arc<[WantedSlice]> = (0..)
@@ -410,7 +410,7 @@ async fn read_objects(shard: &Rc<ReplicaManager>, fetcher: &Fetcher, table: &Ref
         let place = fetcher.reading.place(u64::from(object.get_end));
         WantedObject { object, wanted: wanted.clone(), place }
     });
-    let _ = combiner.send(CombinerMessage::Get(objects.collect())).await;
+    let _ = downloads.send(objects.collect()).await;
 }
 
 /// The followers' ends lie outside the leader's logs: asks where those begin and end, all at once. One task does; what comes

@@ -15,7 +15,7 @@ use sakia_remote::wal_tag::{Change, News, RowState};
 use sakia_replication::fetch_table::grown;
 
 use super::Entry;
-use crate::messages::Followed;
+use crate::partition::messages::Followed;
 
 /// The table. An empty one fits nothing that is followed.
 #[derive(Default)]

@@ -15,8 +15,9 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::PartitionKey;
 use sakia_replication::IsrProposal;
 
-use super::{Partition, ReplicaManager};
-use crate::messages::ControlMessage;
+use super::ReplicaManager;
+use crate::cluster::messages::ControlMessage;
+use crate::partition::Partition;
 
 /// Proposals of the present turn.
 #[derive(Default)]
@@ -78,7 +79,7 @@ impl ReplicaManager {
         let proposals = proposed.iter().map(|(partition, proposal)| (partition.key(), proposal.clone()));
         let (reply, answer) = oneshot();
         let message = ControlMessage::AlterPartition { proposals: proposals.collect(), reply };
-        let codes: BTreeMap<PartitionKey, ErrorCode> = match self.addresses.control.send(message).await {
+        let codes: BTreeMap<PartitionKey, ErrorCode> = match self.control.send(message).await {
             Ok(()) => answer.await.unwrap_or_default().into_iter().collect(),
             Err(_) => BTreeMap::new(),
         };

@@ -18,8 +18,9 @@ use sakia_log::{Log, LogError, Opening};
 use sakia_protocol::ids::{Offset, PartitionKey};
 use tracing::{info, warn};
 
-use super::{Partition, ReplicaManager};
-use crate::messages::ShardMessage;
+use super::ReplicaManager;
+use crate::partition::Partition;
+use crate::replica_manager::messages::ReplicaMessage;
 
 /// What is wrong with a tiered topic on a broker without the slow store.
 const NO_TIER: &str =
@@ -74,6 +75,7 @@ impl ReplicaManager {
         let settings = self.topic_settings(&topic);
         if let Some(partition) = self.partition(&key) {
             partition.set_settings(self, settings);
+            self.listeners.notify(|listener| listener.on_config_applied(&partition));
             return Ok(Some(partition));
         }
         let folder = PartitionFolder { topic: topic.name.clone(), partition: key.partition };
@@ -81,6 +83,7 @@ impl ReplicaManager {
         let high_watermark = opening.and_then(|opening| opening.high_watermark).unwrap_or(Offset::ZERO);
         let partition = Partition::new(self, key, &topic.name, settings, log, high_watermark);
         self.partitions.borrow_mut().insert(key, partition.clone());
+        self.listeners.notify(|listener| listener.on_partition_added(&partition));
         if opening.is_none() {
             self.overwrite_last_owner(&folder).await?;
         }
@@ -163,7 +166,7 @@ impl ReplicaManager {
     /// The owner ends, with the process.
     async fn wait_for_release(self: &Rc<Self>, key: PartitionKey) -> Result<(), LogError> {
         let (reply, released) = oneshot();
-        let delivered = self.deliver(self.placement.owner(&key), ShardMessage::Release { key, reply }).await;
+        let delivered = self.deliver(self.placement.owner(&key), ReplicaMessage::Release { key, reply }).await;
         if delivered && released.await.is_some() { Ok(()) } else { Err(LogError::Closed) }
     }
 
@@ -177,7 +180,8 @@ impl ReplicaManager {
         let Some(partition) = self.partition(&key) else { return Ok(()) };
         info!(topic = partition.topic(), partition = %key.partition, "deleting a partition");
         self.delete_tiered(&partition);
-        self.coordination.resign(self, key);
+        self.listeners.notify(|listener| listener.on_partition_removing(&partition));
+        self.listeners.notify(|listener| listener.on_resign_leadership(key));
         partition.stop(self);
         partition.cut_ended().await;
         match partition.log().close().await {
@@ -191,6 +195,7 @@ impl ReplicaManager {
         self.partitions.borrow_mut().remove(&key);
         self.wal_hooks.partition_removed(&key);
         self.hide(&partition);
+        self.listeners.notify(|listener| listener.on_partition_removed(&partition));
         self.folder.deleted.fetch_add(1, Ordering::AcqRel);
         Ok(())
     }

@@ -13,8 +13,9 @@ use sakia_protocol::ids::PartitionKey;
 use sakia_replication::limits::REFERENCE_READ_MAX;
 use tracing::{error, warn};
 
-use super::{Partition, ReplicaManager};
-use crate::messages::{CheckpointRow, LogSize, ShardCheckpoint};
+use super::ReplicaManager;
+use crate::partition::Partition;
+use crate::replica_manager::messages::{CheckpointRow, LogSize, ShardCheckpoint};
 
 /// How often ISRs and uploads are looked at: well below the fallback delay and the lag time.
 const LOOK: Duration = Duration::from_millis(100);

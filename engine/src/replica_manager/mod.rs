@@ -7,8 +7,10 @@
 //! Invariant: a shard owns its state; nothing here is locked or shared. No borrow lives across an await.
 
 pub mod isr_proposals;
+pub mod listener;
 pub mod log_dir;
 pub mod maintenance;
+pub mod messages;
 pub mod outbox;
 pub mod producer_order;
 pub mod reconcile;
@@ -20,6 +22,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sakia_config::internal_topics::{OFFSETS_TOPIC, WAL_METADATA_TOPIC};
 use sakia_config::{CleanupPolicy, Settings, TopicSettings};
 use sakia_io::sync::semaphore::Room;
 use sakia_io::{Arena, Moment, Reply, Sender, Signal, oneshot};
@@ -34,21 +37,20 @@ use sakia_remote::tier::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC}
 use sakia_replication::WalIndex;
 use tracing::warn;
 
+use crate::cluster::messages::ControlMessage;
 use crate::counters::BrokerCounters;
-use crate::messages::{Addresses, LogAnswer, Question, ReadResult, Refusal, ShardMessage};
+use crate::partition::Partition;
+use crate::partition::messages::{LogAnswer, Question, ReadResult, Refusal};
 use crate::placement::{Placement, ShardId};
 use crate::remote_wal::combiner::BucketState;
-use crate::replica_fetcher::Fetchers;
+use crate::replica_manager::messages::ReplicaMessage;
 use crate::replica_manager::outbox::Outbox;
+use crate::tiered_storage::metadata_topic::ShardTier;
+use listener::Listeners;
 
-pub use crate::coordinators::Coordination;
-pub(crate) use crate::coordinators::OFFSETS_TOPIC;
-pub use crate::partition::Partition;
-pub use crate::server::shard::{ShardStart, run};
-pub use crate::tiered_storage::metadata_topic::ShardTier;
+pub use listener::ReplicaListener;
 pub use log_dir::FolderState;
 pub use maintenance::Lending;
-pub(crate) use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 
 /// One owner shard.
 pub struct ReplicaManager {
@@ -56,8 +58,10 @@ pub struct ReplicaManager {
     pub id: ShardId,
     /// The process's settings.
     pub settings: Arc<Settings>,
-    /// The other threads.
-    pub addresses: Addresses,
+    /// The replica managers of all shards, by shard number.
+    pub(crate) shards: Arc<[Sender<ReplicaMessage>]>,
+    pub(crate) control: Sender<ControlMessage>,
+    pub(crate) listeners: Listeners,
     /// Who owns which partition.
     pub placement: Placement,
     /// Memory for log tails.
@@ -74,16 +78,12 @@ pub struct ReplicaManager {
     pub(crate) in_turn: producer_order::InTurn,
     /// ISR changes to be proposed.
     pub(crate) proposals: isr_proposals::Proposals,
-    /// Room for answers to consumers.
-    pub answer_room: Rc<Room>,
     /// Room for consumers' reads of cold segments.
     pub cold_reads: Rc<Room>,
     /// Of new records, before answers from the slow store.
     pub right_of_way: Rc<RightOfWay>,
     /// How partitions reach the remote WAL service.
     pub(crate) wal_hooks: crate::partition::wal_hooks::WalHooks,
-    /// Requests whose checks took long rest one after another.
-    pub long_checks: Rc<Room>,
     /// Raised when the log folder failed (R6): the process stops.
     pub failure: Signal,
     /// Raised for ever once the cluster is known here.
@@ -92,12 +92,8 @@ pub struct ReplicaManager {
     pub checkpoint: Sender<Reply<()>>,
     /// Whether the bucket can be read, as the combiner finds it.
     pub bucket: BucketState,
-    /// Fetchers of leaders that this shard hosts.
-    pub fetchers: Fetchers,
     /// The slow store, if there is one.
     pub tier: Option<ShardTier>,
-    /// Group coordinators of `__consumer_offsets` partitions led here.
-    pub coordination: Coordination,
     pub(crate) folder: FolderState,
     pub(crate) image: RefCell<Image>,
     pub(crate) metadata_index: Cell<Option<MetadataIndex>>,
@@ -116,6 +112,11 @@ pub struct ReplicaManager {
 }
 
 impl ReplicaManager {
+    /// Registers a listener. The caller keeps it alive.
+    pub fn add_listener<L: ReplicaListener + 'static>(&self, listener: &Rc<L>) {
+        self.listeners.add(Rc::<L>::downgrade(listener));
+    }
+
     /// Reads the shard's view of the cluster.
     pub fn with_image<T>(&self, read: impl FnOnce(&Image) -> T) -> T {
         read(&self.image.borrow())
@@ -226,12 +227,12 @@ impl ReplicaManager {
 
     /// Delivers to an owner shard: at once if it is this one, else through its mailbox, waiting for room.
     /// `false` if that shard is gone.
-    pub async fn deliver(self: &Rc<Self>, to: ShardId, message: ShardMessage) -> bool {
+    pub async fn deliver(self: &Rc<Self>, to: ShardId, message: ReplicaMessage) -> bool {
         if to == self.id {
-            self.take(message);
+            self.handle(message);
             return true;
         }
-        let address: &Sender<ShardMessage> = &self.addresses.shards[to.index()];
+        let address: &Sender<ReplicaMessage> = &self.shards[to.index()];
         address.send(message).await.is_ok()
     }
 
@@ -246,7 +247,7 @@ impl ReplicaManager {
             return LogAnswer::Refused(Refusal::code(ErrorCode::UnknownTopicOrPartition));
         }
         let (reply, answer) = oneshot();
-        let message = ShardMessage::Ask { key, current_leader_epoch, question, reply };
+        let message = ReplicaMessage::Ask { key, current_leader_epoch, question, reply };
         let unavailable = || LogAnswer::Refused(Refusal::code(ErrorCode::NotLeaderOrFollower));
         if !self.deliver(self.placement.owner(&key), message).await {
             return unavailable();

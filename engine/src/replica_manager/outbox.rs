@@ -9,23 +9,27 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_config::WalSettings;
 use sakia_io::sync::notify::Wake;
-use sakia_io::{Moment, TrySendError, now, sleep};
+use sakia_io::{Moment, Sender, TrySendError, now, sleep};
 use sakia_protocol::ids::{BrokerId, PartitionKey};
 use sakia_remote::pack::ReadyRange;
 
-use crate::messages::{Addresses, CombinerMessage, FetcherMessage, LentRanges, ShardMessage};
+use crate::partition::messages::{FetcherMessage, FetcherUpdate};
 use crate::placement::Placement;
+use crate::remote_wal::messages::{CombinerMessage, LentRanges};
 
 /// How long a shard waits before it offers its messages again to a mailbox that was full.
 pub const LEND_RETRY: Duration = Duration::from_millis(50);
 
 /// The outbox of one shard.
 pub struct Outbox {
-    addresses: Addresses,
+    combiner: Option<Sender<CombinerMessage>>,
+    /// The fetcher managers of all shards, by shard number.
+    fetcher_shards: Arc<[Sender<FetcherUpdate>]>,
     placement: Placement,
     ready: Lent,
     gapless: Lent,
@@ -58,10 +62,16 @@ enum About {
 impl Outbox {
     /// An empty outbox.
     #[must_use]
-    pub fn new(addresses: Addresses, placement: Placement, wal: &WalSettings) -> Rc<Self> {
-        let fills = wal.upload_bytes / addresses.shards.len().max(1);
+    pub fn new(
+        combiner: Option<Sender<CombinerMessage>>,
+        fetcher_shards: Arc<[Sender<FetcherUpdate>]>,
+        placement: Placement,
+        wal: &WalSettings,
+    ) -> Rc<Self> {
+        let fills = wal.upload_bytes / placement.shard_count();
         Rc::new(Self {
-            addresses,
+            combiner,
+            fetcher_shards,
             placement,
             ready: Lent::default(),
             gapless: Lent::default(),
@@ -75,7 +85,7 @@ impl Outbox {
     /// Whether there is a combiner to lend to.
     #[must_use]
     pub fn has_combiner(&self) -> bool {
-        self.addresses.combiner.is_some()
+        self.combiner.is_some()
     }
 
     /// Lends bytes to the combiner.
@@ -118,7 +128,7 @@ impl Outbox {
     /// object; the others it finds when that is due.
     fn send_ranges(&self, lent: &Lent, message: fn(LentRanges) -> CombinerMessage) -> bool {
         let (ranges, at) = (lent.ranges.take(), now());
-        let Some(combiner) = self.addresses.combiner.as_ref().filter(|_| !ranges.is_empty()) else { return true };
+        let Some(combiner) = self.combiner.as_ref().filter(|_| !ranges.is_empty()) else { return true };
         let left = lent.left.get() + ranges.iter().map(|range| range.bytes.len()).sum::<usize>();
         let looks_soon = lent.woken_at.get().is_some_and(|woken_at| at - woken_at < self.looks_after);
         let message = message(LentRanges { ranges, at: at.as_duration() });
@@ -148,9 +158,9 @@ impl Outbox {
         let messages = self.fetchers.take();
         let mut kept = BTreeMap::new();
         for ((leader, about), message) in messages {
-            let shard = &self.addresses.shards[self.placement.fetcher(leader).index()];
-            let message = ShardMessage::Fetcher { leader, message };
-            if let Err(TrySendError::Full(ShardMessage::Fetcher { leader, message })) = shard.try_send(message) {
+            let shard = &self.fetcher_shards[self.placement.fetcher(leader).index()];
+            let message = FetcherUpdate { leader, message };
+            if let Err(TrySendError::Full(FetcherUpdate { leader, message })) = shard.try_send(message) {
                 kept.insert((leader, about), message);
             }
         }

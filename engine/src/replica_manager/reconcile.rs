@@ -22,8 +22,8 @@ use sakia_metadata::{Event, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, PartitionKey};
 use tracing::error;
 
-use super::ReplicaManager;
-use crate::messages::ControlMessage;
+use super::{ReplicaListener, ReplicaManager};
+use crate::cluster::messages::ControlMessage;
 use crate::partition::read_replica::is_copied;
 
 /// Logs of one shard that are opened at once: an opening waits for the disk again and again.
@@ -122,7 +122,7 @@ impl ReplicaManager {
         self.metadata_index.set(Some(index));
         self.knows_cluster.raise();
         for topic in before.topics().filter(|topic| image.topic(&topic.id).is_none()) {
-            self.coordination.topic_deleted(self, &topic.name);
+            self.listeners.notify(|listener| listener.on_topic_deleted(&topic.name));
         }
         let mine: Vec<PartitionKey> = self.with_image(|image| {
             image.partitions().map(|(key, _)| key).filter(|key| self.placement.owner(key) == self.id).collect()
@@ -139,7 +139,7 @@ impl ReplicaManager {
             let touched = self.touched_by(event);
             self.image.borrow_mut().apply(index, event);
             match event {
-                Event::TopicDeleted(event) => self.coordination.topic_deleted(self, &event.name),
+                Event::TopicDeleted(event) => self.listeners.notify(|listener| listener.on_topic_deleted(&event.name)),
                 Event::LeaderWanted(wanted) => {
                     if let Some(partition) = self.partition(&wanted.key) {
                         partition.leader_wanted(self, wanted);
@@ -203,7 +203,7 @@ impl ReplicaManager {
         for partition in self.partitions.borrow().values() {
             partition.brokers_changed(self, &live);
         }
-        self.fetchers.brokers_changed();
+        self.listeners.notify(ReplicaListener::on_brokers_changed);
     }
 
     /// Brings partitions to where the metadata wants them, until the shard stops.
@@ -291,7 +291,7 @@ impl ReplicaManager {
         self.pending.lost.borrow_mut().insert(key);
         if let Some(broker_epoch) = self.registration() {
             // A full mailbox: the next attempt tells it again.
-            let _ = self.addresses.control.try_send(ControlMessage::LogLost { broker_epoch });
+            let _ = self.control.try_send(ControlMessage::LogLost { broker_epoch });
         }
     }
 
@@ -346,7 +346,7 @@ impl ReplicaManager {
             Target::Idle => {
                 if let Some(partition) = self.partition(&key) {
                     partition.idle(self);
-                    self.coordination.resign(self, key);
+                    self.listeners.notify(|listener| listener.on_resign_leadership(key));
                 }
                 Ok(())
             }
@@ -358,18 +358,18 @@ impl ReplicaManager {
                     return Ok(());
                 }
                 if self.wal_hooks.needs_recovery(&partition, &record) {
-                    self.coordination.resign(self, key);
+                    self.listeners.notify(|listener| listener.on_resign_leadership(key));
                     self.wal_hooks.start_recovery(&partition, record);
                     return Ok(());
                 }
                 partition.lead(self, &record, my_epoch);
-                self.coordination.lead(self, &partition, record.leader_epoch);
+                self.listeners.notify(|listener| listener.on_become_leader(&partition, record.leader_epoch));
                 Ok(())
             }
             Target::Follow { record, leader } => {
                 let partition = self.open(key).await?;
                 let Some(partition) = partition else { return Ok(()) };
-                self.coordination.resign(self, key);
+                self.listeners.notify(|listener| listener.on_resign_leadership(key));
                 partition.cut_ended().await;
                 if !partition.is_recovering() {
                     partition.follow(self, &record, leader);

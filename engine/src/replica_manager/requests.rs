@@ -1,6 +1,6 @@
 //! Messages into a shard, and what each begins.
 //!
-//! Path: mailbox or connection → `take` → partitions. `take` never waits: what needs waiting becomes a task, after
+//! Path: mailbox or connection → `handle` → partitions. `handle` never waits: what needs waiting becomes a task, after
 //! everything that must happen in the order of the messages has happened.
 
 use std::rc::Rc;
@@ -13,28 +13,43 @@ use sakia_protocol::ids::Offset;
 use sakia_replication::{FetchRefusal, HandedBy, Plan, ReplyBudget};
 
 use super::ReplicaManager;
-use crate::messages::{
-    Acks, ConsumerReader, FetchOrder, LogAnswer, PartitionRead, ProduceBatch, ProduceOrder, ProduceResult, ReadResult,
-    Reader, Refusal, ReplicaReader, ShardMessage, SliceReference, Waiting,
+use crate::cluster::messages::ClusterUpdate;
+use crate::partition::messages::{
+    Acks, ConsumerReader, LogAnswer, PartitionRead, ReadResult, Refusal, ReplicaReader, SliceReference, Waiting,
 };
 use crate::partition::{Appending, Partition, ReplicaRow, read_error};
-use crate::remote_wal::gc::shard_queries;
-use crate::remote_wal::metadata_topic::writer;
-use crate::server::shard::Ending;
+use crate::replica_manager::messages::{FetchOrder, ProduceBatch, ProduceOrder, ProduceResult, Reader, ReplicaMessage};
 
 /// A batch that was appended, or why it was not.
 type Begun = Result<(Rc<Partition>, Appending), Refusal>;
 
 impl ReplicaManager {
-    /// Takes one message; says so if it ends the shard.
-    pub(crate) fn take(self: &Rc<Self>, message: ShardMessage) -> Option<Ending> {
-        if self.tier.is_some() && moves_new_records(&message) {
+    /// Applies an update from the control thread.
+    pub(crate) fn apply_cluster_update(self: &Rc<Self>, update: ClusterUpdate) {
+        match update {
+            ClusterUpdate::Image { index, image } => self.replace_image(index, &image),
+            ClusterUpdate::Delta { index, events } => self.apply_events(index, &events),
+            ClusterUpdate::HandOver { reply } => self.hand_over(reply),
+            ClusterUpdate::Resume => self.resume(),
+        }
+    }
+
+    /// Records that the shard is handling produce or replication traffic, which takes priority over tiered reads.
+    pub(crate) fn note_write_traffic(&self) {
+        if self.tier.is_some() {
             self.right_of_way.claim(now());
         }
+    }
+
+    /// Handles a request without waiting.
+    pub(crate) fn handle(self: &Rc<Self>, message: ReplicaMessage) {
+        if moves_new_records(&message) {
+            self.note_write_traffic();
+        }
         match message {
-            ShardMessage::Produce(order) => self.produce(order),
-            ShardMessage::Fetch(order) => self.fetch(order),
-            ShardMessage::Ask { key, current_leader_epoch, question, reply } => {
+            ReplicaMessage::Produce(order) => self.produce(order),
+            ReplicaMessage::Fetch(order) => self.fetch(order),
+            ReplicaMessage::Ask { key, current_leader_epoch, question, reply } => {
                 let (partition, shard) = (self.partition(&key), self.clone());
                 spawn(Class::Foreground, async move {
                     let answer = match partition {
@@ -45,48 +60,17 @@ impl ReplicaManager {
                 })
                 .detach();
             }
-            ShardMessage::Image { index, image } => self.replace_image(index, &image),
-            ShardMessage::Delta { index, events } => self.apply_events(index, &events),
-            ShardMessage::Published(slices) => {
-                for slice in slices {
-                    if let Some(partition) = self.partition(&slice.key) {
-                        partition.published(self, &slice);
-                    }
-                }
-            }
-            ShardMessage::Announce(objects) => writer::submit(self, objects),
-            ShardMessage::WriteAnnouncements { key, objects } => writer::append(self, key, &objects),
-            ShardMessage::Returned(ranges) => {
-                for range in ranges {
-                    if let Some(partition) = self.partition(&range.key) {
-                        partition.returned(&range);
-                    }
-                }
-            }
-            ShardMessage::AreFree { slices, reply } => drop(reply.send(shard_queries::are_deletable(self, &slices))),
-            ShardMessage::IsOver { stream, reply } => {
-                drop(reply.send(shard_queries::is_stream_superseded(self, stream)))
-            }
-            ShardMessage::Incarnations { reply } => drop(reply.send(shard_queries::referenced_incarnations(self))),
-            ShardMessage::LogStates { reply } => drop(reply.send(shard_queries::checkpoint_log_states(self))),
-            ShardMessage::Deleted { partitions, reply } => {
-                drop(reply.send(shard_queries::deleted_partitions(self, partitions)))
-            }
-            ShardMessage::Replicated(rows) => {
+            ReplicaMessage::Replicated(rows) => {
                 for row in rows {
                     if let Some(partition) = self.partition(&row.key) {
                         partition.replicated(self, row);
                     }
                 }
             }
-            ShardMessage::Fetcher { leader, message } => self.fetchers.tell(self, leader, message),
-            ShardMessage::Group { key, request, reply } => self.coordination.take(self, key, request, reply),
-            ShardMessage::Release { key, reply } => self.release(key, reply),
-            ShardMessage::HandOver { reply } => self.hand_over(reply),
-            ShardMessage::Resume => self.resume(),
-            ShardMessage::Checkpoint { reply } => drop(reply.send(self.checkpoint_state())),
-            ShardMessage::LogSizes { reply } => drop(reply.send(self.log_sizes())),
-            ShardMessage::DeleteRecords { key, before, limit, reply } => {
+            ReplicaMessage::Release { key, reply } => self.release(key, reply),
+            ReplicaMessage::Checkpoint { reply } => drop(reply.send(self.checkpoint_state())),
+            ReplicaMessage::LogSizes { reply } => drop(reply.send(self.log_sizes())),
+            ReplicaMessage::DeleteRecords { key, before, limit, reply } => {
                 let (partition, shard) = (self.partition(&key), self.clone());
                 spawn(Class::Foreground, async move {
                     let deleted = match partition {
@@ -97,10 +81,7 @@ impl ReplicaManager {
                 })
                 .detach();
             }
-            ShardMessage::Stop { reply } => return Some(Ending::Clean(reply)),
-            ShardMessage::Halt => return Some(Ending::AtOnce),
         }
-        None
     }
 
     /// Appends at once, in order; then waits for the rule in a task of its own.
@@ -210,8 +191,7 @@ impl ReplicaManager {
         replica: &ReplicaReader,
         waiter: Option<&Waiting>,
     ) -> Vec<ReadResult> {
-        let mut budget =
-            ReplyBudget::new(u64::try_from(bytes_max).unwrap_or(u64::MAX)).shared(self.addresses.shards.len());
+        let mut budget = ReplyBudget::new(u64::try_from(bytes_max).unwrap_or(u64::MAX)).shared(self.shards.len());
         let mut results = Vec::with_capacity(reads.len());
         for read in reads {
             let Some(partition) = self.partition(&read.key) else {
@@ -301,10 +281,10 @@ fn count_read(partition: &Partition, result: &ReadResult) {
 }
 
 /// Whether it is a hop of batches on their way to being committed.
-fn moves_new_records(message: &ShardMessage) -> bool {
+fn moves_new_records(message: &ReplicaMessage) -> bool {
     match message {
-        ShardMessage::Produce(_) | ShardMessage::Published(_) | ShardMessage::Replicated(_) => true,
-        ShardMessage::Fetch(order) => matches!(order.reader, Reader::Replica(_)),
+        ReplicaMessage::Produce(_) | ReplicaMessage::Replicated(_) => true,
+        ReplicaMessage::Fetch(order) => matches!(order.reader, Reader::Replica(_)),
         _ => false,
     }
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use sakia_config::Settings;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Receiver, Reply, Signal, Task, oneshot, random_bytes, sleep, timeout};
+use sakia_io::{Receiver, Reply, Sender, Signal, Task, oneshot, random_bytes, sleep, timeout};
 use sakia_log::checkpoint::{FolderRole, OffsetCheckpoint};
 use sakia_log::folder::{Checkpoints, DataFolder};
 use sakia_log::{Opening, folder, is_want};
@@ -24,8 +24,8 @@ use tracing::{error, warn};
 
 use super::{log_dir_owner as owner, take_folder};
 use crate::cluster as broker;
-use crate::messages::{Addresses, ShardCheckpoint, ShardMessage};
 use crate::replica_manager::FolderState;
+use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
 use crate::server::STOP_LIMIT;
 
 /// Requests for a checkpoint that wait. At the bound shards wait: one write answers all of them.
@@ -98,7 +98,7 @@ impl Home {
     pub(super) async fn save_for_ever(
         self: Rc<Self>,
         interval: Duration,
-        addresses: Addresses,
+        shards: Arc<[Sender<ReplicaMessage>]>,
         failure: Signal,
         mut asked: Receiver<Reply<()>>,
     ) {
@@ -111,7 +111,7 @@ impl Home {
                     let _ = timeout(interval, more).await;
                 }
                 let deleted = self.state.deleted.load(Ordering::Acquire);
-                Some((deleted, gather(&addresses).await?))
+                Some((deleted, gather(&shards).await?))
             };
             let Either::Left(Some((deleted, state))) = either(due, self.leaving.wait()).await else { return };
             if let Err(why) = self.write(&state).await {
@@ -147,11 +147,11 @@ impl Home {
     }
 }
 
-async fn gather(addresses: &Addresses) -> Option<ShardCheckpoint> {
+async fn gather(shards: &[Sender<ReplicaMessage>]) -> Option<ShardCheckpoint> {
     let mut whole = ShardCheckpoint { rows: Vec::new(), is_complete: true };
-    for shard in addresses.shards.iter() {
+    for shard in shards {
         let (reply, answer) = oneshot();
-        shard.send(ShardMessage::Checkpoint { reply }).await.ok()?;
+        shard.send(ReplicaMessage::Checkpoint { reply }).await.ok()?;
         join(&mut whole, answer.await?);
     }
     Some(whole)
@@ -207,9 +207,8 @@ mod tests {
     use sakia_io::sim::{Failing, World};
     use sakia_io::{Class, Sender, mailbox, spawn};
 
-    use super::super::threads::mailboxes;
     use super::*;
-    use crate::messages::CheckpointRow;
+    use crate::replica_manager::messages::CheckpointRow;
     use sakia_log::folder::PartitionFolder;
 
     fn state(is_complete: bool) -> ShardCheckpoint {
@@ -255,16 +254,16 @@ mod tests {
         let folder = take_folder(Path::new("/data")).await.unwrap();
         let leaving = Signal::new();
         let home = Rc::new(Home { folder, state: start(), directory: Uuid::ZERO, cluster_id: None, leaving });
-        let (addresses, mut inboxes) = mailboxes(1, None);
+        let (shard, mut inbox) = mailbox(1);
         let answering = async move {
-            while let Some(ShardMessage::Checkpoint { reply }) = inboxes.shards[0].recv().await {
+            while let Some(ReplicaMessage::Checkpoint { reply }) = inbox.recv().await {
                 let _ = reply.send(state(true));
             }
         };
         spawn(Class::Foreground, answering).detach();
         let (asks, asked) = mailbox(1);
         let hour = Duration::from_hours(1);
-        let saving = spawn(Class::Foreground, home.clone().save_for_ever(hour, addresses, Signal::new(), asked));
+        let saving = spawn(Class::Foreground, home.clone().save_for_ever(hour, [shard].into(), Signal::new(), asked));
         (home, saving, asks)
     }
 

@@ -11,7 +11,8 @@
 pub mod http;
 pub mod log_dir;
 pub mod log_dir_owner;
-pub mod shard;
+mod mailboxes;
+mod shard;
 pub mod shard_metrics;
 #[cfg(test)]
 mod shard_tests;
@@ -38,17 +39,19 @@ use sakia_remote::ObjectStore;
 use tracing::{error, info, warn};
 
 use crate::cluster as broker;
+use crate::cluster::messages::ControlMessage;
 use crate::cluster::store_capabilities::Confirming;
 use crate::cluster::{BrokerControl, hand_over};
 use crate::counters::BrokerCounters;
-use crate::messages::{Addresses, ControlMessage};
 use crate::remote_wal::combiner::BucketState;
+use crate::remote_wal::messages::CombinerMessage;
 use crate::server::http::StatusPage;
 use crate::server::log_dir::CHECKPOINTS_ASKED;
 use crate::tiered_storage::metrics::ClientCosts;
 use crate::tiered_storage::{Quota, SharedTier, TierStore};
 use log_dir::Home;
-use threads::{ForCombiner, ForShards, Handles, Threads, halt, mailboxes, stop_combiner, stop_shards};
+use mailboxes::{Mailboxes, ShardMessage};
+use threads::{ForCombiner, ForShards, Handles, Threads, halt, stop_combiner, stop_shards};
 
 /// How long each thread of a process may take to stop cleanly. After it the process ends anyway, and the next start
 /// recovers.
@@ -218,8 +221,8 @@ async fn take_folder(folder: &Path) -> Result<DataFolder, String> {
 async fn run_broker(start: BrokerStart, stop: Signal, handles: Handles) -> Result<(), String> {
     let BrokerStart { settings, spawner, store, registry, prefix, confirming, tier } = start;
     let home = Home::open(&settings).await?;
-    let listen = addresses(&settings.listeners)?;
-    let (addresses, inboxes) = mailboxes(settings.shards, store.as_ref());
+    let listen = socket_addresses(&settings.listeners)?;
+    let (mailboxes, inboxes) = Mailboxes::new(settings.shards, store.is_some());
     let (checkpoint, checkpoints) = mailbox::<Reply<()>>(CHECKPOINTS_ASKED);
     let applied: Arc<[Arc<AtomicI64>]> = (0..settings.shards).map(|_| Arc::new(AtomicI64::new(-1))).collect();
     let metadata_index = Arc::new(AtomicI64::new(-1));
@@ -227,7 +230,8 @@ async fn run_broker(start: BrokerStart, stop: Signal, handles: Handles) -> Resul
     let control = BrokerControl {
         settings: settings.clone(),
         inbox: inboxes.control,
-        addresses: addresses.clone(),
+        shards: mailboxes.to_shards(ShardMessage::Cluster),
+        combiner: mailboxes.to_combiner(CombinerMessage::Cluster),
         applied: applied.clone(),
         metadata_index: metadata_index.clone(),
         folder: settings.folder.clone(),
@@ -254,7 +258,7 @@ async fn run_broker(start: BrokerStart, stop: Signal, handles: Handles) -> Resul
     let threads = Threads {
         spawner: &*spawner,
         settings: &settings,
-        addresses: &addresses,
+        mailboxes: &mailboxes,
         counters: counters.clone(),
         bucket: BucketState::default(),
         failure: &failure,
@@ -269,7 +273,7 @@ async fn run_broker(start: BrokerStart, stop: Signal, handles: Handles) -> Resul
             drop(for_shards);
             let parts = Parts {
                 settings: settings.clone(),
-                addresses: addresses.clone(),
+                mailboxes: mailboxes.clone(),
                 failure: failure.clone(),
                 stop,
                 home,
@@ -280,7 +284,7 @@ async fn run_broker(start: BrokerStart, stop: Signal, handles: Handles) -> Resul
         Err(why) => Err(why),
     };
     if ended.is_err() {
-        halt(&addresses).await;
+        halt(&mailboxes).await;
         if folder.has_failed.load(Ordering::Relaxed)
             && let Err(why) = DataFolder::leave_failed(&folder.path).await
         {
@@ -293,7 +297,7 @@ async fn run_broker(start: BrokerStart, stop: Signal, handles: Handles) -> Resul
 /// What the control shard needs of the process while it runs.
 struct Parts {
     settings: Arc<Settings>,
-    addresses: Addresses,
+    mailboxes: Mailboxes,
     failure: Signal,
     stop: Signal,
     home: Home,
@@ -301,7 +305,7 @@ struct Parts {
 }
 
 async fn live(parts: Parts, control: BrokerControl, registry: Registry) -> Result<(), String> {
-    let Parts { settings, addresses, failure, stop, home, checkpoints } = parts;
+    let Parts { settings, mailboxes, failure, stop, home, checkpoints } = parts;
     let home = Rc::new(home);
     if let Some((host, port)) = settings.http.clone() {
         let (settings, image) = (settings.clone(), control.image.clone());
@@ -309,18 +313,20 @@ async fn live(parts: Parts, control: BrokerControl, registry: Registry) -> Resul
         serve_http(&host, port, registry, status)?;
     }
     let interval = settings.replica.checkpoint_interval;
-    let saving =
-        spawn(Class::Foreground, home.clone().save_for_ever(interval, addresses.clone(), failure.clone(), checkpoints));
+    let saving = spawn(
+        Class::Foreground,
+        home.clone().save_for_ever(interval, mailboxes.to_shards(ShardMessage::Replica), failure.clone(), checkpoints),
+    );
     let broker = spawn(Class::Foreground, broker::run(control));
     if let Either::Left(()) = either(failure.wait(), stop.wait()).await {
         return Err("the broker cannot go on: see the line above".to_owned());
     }
     info!("stopping");
-    hand_over(&addresses).await;
+    hand_over(&mailboxes.to_shards(ShardMessage::Cluster)).await;
     // The controller moves leadership away first, while this broker still serves.
     let (reply, answer) = oneshot();
     let told = async {
-        let _ = addresses.control.send(ControlMessage::Stop { reply }).await;
+        let _ = mailboxes.control.send(ControlMessage::Stop { reply }).await;
         answer.await
     };
     if timeout(STOP_LIMIT, told).await.is_err() {
@@ -328,8 +334,8 @@ async fn live(parts: Parts, control: BrokerControl, registry: Registry) -> Resul
     }
     let stopped = timeout(STOP_LIMIT, broker).await.map_or(None, |stopped| stopped.broker_epoch);
     let is_saved = home.end_saving(saving).await;
-    let state = stop_shards(&addresses).await.filter(|_| is_saved);
-    stop_combiner(&addresses).await;
+    let state = stop_shards(&mailboxes).await.filter(|_| is_saved);
+    stop_combiner(&mailboxes).await;
     if home.state.has_failed.load(Ordering::Relaxed) {
         return Err("the log folder failed before every log was closed: see the line above".to_owned());
     }
@@ -341,7 +347,7 @@ async fn live(parts: Parts, control: BrokerControl, registry: Registry) -> Resul
 }
 
 /// Where to listen; a host name is not looked up: a listener binds an address or every address.
-fn addresses(listeners: &[Listener]) -> Result<Vec<SocketAddr>, String> {
+fn socket_addresses(listeners: &[Listener]) -> Result<Vec<SocketAddr>, String> {
     let one = |listener: &Listener| {
         let host = match listener.host.as_str() {
             "" => "0.0.0.0",
@@ -358,7 +364,7 @@ fn addresses(listeners: &[Listener]) -> Result<Vec<SocketAddr>, String> {
 
 fn serve_http(host: &str, port: u16, registry: Registry, status: Rc<dyn Fn() -> StatusPage>) -> Result<(), String> {
     let listener = Listener { name: "http".to_owned(), host: host.to_owned(), port };
-    for address in addresses(&[listener])? {
+    for address in socket_addresses(&[listener])? {
         http::serve(address, registry.clone(), status.clone())
             .map_err(|why| format!("cannot serve http on {address}: {why}"))?;
     }

@@ -19,23 +19,27 @@ use sakia_network::connection::ConnectionLimits;
 use sakia_replication::WalIndex;
 use tracing::error;
 
-use crate::api::BrokerApi;
-use crate::api::fetch::{CONSUMER_ANSWER_BYTES, CONSUMER_ANSWER_BYTES_PER_SHARD_MIN};
+use super::mailboxes::{Mailboxes, ShardMessage};
+use crate::api::{ApiContext, BrokerApi};
+use crate::coordinators::CoordinatorRuntime;
 use crate::counters::BrokerCounters;
-use crate::messages::{Addresses, ShardCheckpoint, ShardMessage};
 use crate::partition::read::COLD_READS_MAX;
 use crate::partition::wal_hooks::WalHooks;
 use crate::placement::{MESSAGES_PER_TURN, Placement, ShardId};
 use crate::remote_wal::RemoteWal;
 use crate::remote_wal::combiner::BucketState;
-use crate::replica_fetcher::Fetchers;
+use crate::remote_wal::messages::CombinerMessage;
+use crate::replica_fetcher::ReplicaFetcherManager;
+use crate::replica_manager::listener::Listeners;
+use crate::replica_manager::messages::ShardCheckpoint;
 use crate::replica_manager::outbox::Outbox;
 use crate::replica_manager::producer_order::InTurn;
-use crate::replica_manager::{Coordination, FolderState, Lending, ReplicaManager, ShardTier};
+use crate::replica_manager::{FolderState, Lending, ReplicaManager};
 use crate::tiered_storage::SharedTier;
+use crate::tiered_storage::metadata_topic::ShardTier;
 
 /// What a shard starts with.
-pub struct ShardStart {
+pub(super) struct ShardStart {
     /// Its number.
     pub id: ShardId,
     /// The process's settings.
@@ -43,7 +47,7 @@ pub struct ShardStart {
     /// Messages in.
     pub inbox: Receiver<ShardMessage>,
     /// The other threads.
-    pub addresses: Addresses,
+    pub mailboxes: Mailboxes,
     /// What is counted.
     pub counters: Arc<BrokerCounters>,
     /// The data folder.
@@ -66,35 +70,92 @@ pub struct ShardStart {
     pub(crate) tier: Option<SharedTier>,
 }
 
-/// Runs a shard until it is stopped.
-pub async fn run(start: ShardStart) {
-    let ShardStart { id, settings, mut inbox, addresses, counters, folder, applied, failure, .. } = start;
-    let placement = Placement::new(addresses.shards.len());
-    let shards = addresses.shards.len();
-    let shard = Rc::new(ReplicaManager {
-        id,
+/// The services of one shard. Only the server sees all of them.
+struct Shard {
+    replicas: Rc<ReplicaManager>,
+    remote_wal: Rc<RemoteWal>,
+    fetchers: Rc<ReplicaFetcherManager>,
+    coordinators: Rc<CoordinatorRuntime>,
+}
+
+impl Shard {
+    /// Creates the services and connects them.
+    fn new(start: &ShardStart) -> Self {
+        let mailboxes = &start.mailboxes;
+        let replicas = new_replica_manager(start);
+        let remote_wal =
+            RemoteWal::new(replicas.clone(), mailboxes.to_shards(ShardMessage::RemoteWal), mailboxes.combiner.clone());
+        let fetchers =
+            Rc::new(ReplicaFetcherManager::new(replicas.clone(), mailboxes.to_combiner(CombinerMessage::Get)));
+        replicas.add_listener(&fetchers);
+        let coordinators =
+            Rc::new(CoordinatorRuntime::new(replicas.clone(), mailboxes.to_shards(ShardMessage::Coordinator)));
+        replicas.add_listener(&coordinators);
+        Self { replicas, remote_wal, fetchers, coordinators }
+    }
+
+    /// Spawns the tasks that run for as long as the shard does.
+    fn spawn_tasks(&self) {
+        let replicas = &self.replicas;
+        spawn(Class::Foreground, replicas.outbox.clone().run()).detach();
+        spawn(Class::Foreground, replicas.clone().lend()).detach();
+        spawn(Class::Foreground, replicas.clone().propose()).detach();
+        spawn(Class::Foreground, self.coordinators.clone().keep_time()).detach();
+        spawn(Class::Background, self.coordinators.clone().keep_retention()).detach();
+        spawn(Class::Background, replicas.clone().look_after_replicas()).detach();
+        spawn(Class::Background, replicas.clone().look_after_logs()).detach();
+        spawn(Class::Background, replicas.clone().show(self.coordinators.clone())).detach();
+        spawn(Class::Background, replicas.clone().follow_tier()).detach();
+        spawn(Class::Background, replicas.clone().look_after_tier()).detach();
+        spawn(Class::Background, replicas.clone().sweep_tier()).detach();
+    }
+
+    /// Passes a message to its service without waiting. Returns `Some` if the message stops the shard.
+    fn dispatch(&self, message: ShardMessage) -> Option<Ending> {
+        match message {
+            ShardMessage::Replica(message) => self.replicas.handle(message),
+            ShardMessage::Cluster(update) => self.replicas.apply_cluster_update(update),
+            ShardMessage::RemoteWal(message) => self.remote_wal.handle(message),
+            ShardMessage::Fetcher(update) => self.fetchers.handle(update),
+            ShardMessage::Coordinator(request) => self.coordinators.handle(request),
+            ShardMessage::Stop { reply } => return Some(Ending::Clean(reply)),
+            ShardMessage::Halt => return Some(Ending::AtOnce),
+        }
+        None
+    }
+}
+
+fn new_replica_manager(start: &ShardStart) -> Rc<ReplicaManager> {
+    let ShardStart { settings, mailboxes, .. } = start;
+    let shards = mailboxes.shards.len();
+    let placement = Placement::new(shards);
+    Rc::new(ReplicaManager {
+        id: start.id,
         arena: Arena::new(settings.tail_bytes / shards),
-        outbox: Outbox::new(addresses.clone(), placement, &settings.wal),
-        addresses,
+        outbox: Outbox::new(
+            mailboxes.combiner.clone(),
+            mailboxes.to_shards(ShardMessage::Fetcher),
+            placement,
+            &settings.wal,
+        ),
+        shards: mailboxes.to_shards(ShardMessage::Replica),
+        control: mailboxes.control.clone(),
+        listeners: Listeners::default(),
         placement,
-        counters,
+        counters: start.counters.clone(),
         index: RefCell::new(WalIndex::new(settings.node_id, settings.wal_index_bytes / shards)),
         lending: Lending::default(),
         in_turn: InTurn::default(),
-        answer_room: Room::new((CONSUMER_ANSWER_BYTES / shards).max(CONSUMER_ANSWER_BYTES_PER_SHARD_MIN)),
         cold_reads: Room::new(COLD_READS_MAX),
         right_of_way: Rc::default(),
         wal_hooks: WalHooks::default(),
-        long_checks: Room::new(1),
         proposals: crate::replica_manager::isr_proposals::Proposals::default(),
-        failure,
+        failure: start.failure.clone(),
         knows_cluster: Signal::new(),
-        bucket: start.bucket,
-        checkpoint: start.checkpoint,
-        fetchers: Fetchers::default(),
-        tier: start.tier.map(|tier| ShardTier::new(&tier, &settings, shards)),
-        coordination: Coordination::new(&settings),
-        folder,
+        bucket: start.bucket.clone(),
+        checkpoint: start.checkpoint.clone(),
+        tier: start.tier.as_ref().map(|tier| ShardTier::new(tier, settings, shards)),
+        folder: start.folder.clone(),
         image: RefCell::new(Image::default()),
         metadata_index: Cell::new(None),
         topic_settings: RefCell::default(),
@@ -105,61 +166,57 @@ pub async fn run(start: ShardStart) {
         handing_over: Cell::new(0),
         shown_idle: Cell::new((now(), idle_time())),
         stopping: Cell::new(false),
-        settings,
-    });
-    let _remote_wal = RemoteWal::new(shard.clone());
-    let reconciling = spawn(Class::Foreground, shard.clone().reconcile(applied));
-    begin_tasks(&shard);
-    let settings = &shard.settings;
+        settings: settings.clone(),
+    })
+}
+
+/// Runs a shard until it is stopped.
+pub(super) async fn run(start: ShardStart) {
+    let shard = Shard::new(&start);
+    let reconciling = spawn(Class::Foreground, shard.replicas.clone().reconcile(start.applied));
+    shard.spawn_tasks();
+    let context = ApiContext::new(
+        shard.replicas.clone(),
+        shard.coordinators.clone(),
+        start.mailboxes.control,
+        start.counters.clone(),
+        start.tier.is_some(),
+    );
+    let settings = &start.settings;
     let config = AcceptorConfig {
         limits: ConnectionLimits { request_bytes_max: settings.request_bytes_max, idle_max: settings.idle_max },
         max_connections: settings.connections_max,
         open_connections: start.connections,
         next_connection_id: start.sessions,
-        metrics: Some(shard.counters.sockets.clone()),
+        metrics: Some(start.counters.sockets.clone()),
     };
-    let acceptor = Acceptor::new(BrokerApi::new(shard.clone()), config);
+    let acceptor = Acceptor::new(BrokerApi::new(Rc::new(context)), config);
     for address in start.listen {
         match Listener::bind(address) {
             Ok(listener) => spawn(Class::Foreground, acceptor.clone().run(listener)).detach(),
             Err(why) => {
                 error!(%address, "cannot listen: {why}");
-                shard.failure.raise();
+                start.failure.raise();
             }
         }
     }
-    let mut messages = Vec::new();
+    let (mut inbox, mut messages) = (start.inbox, Vec::new());
     let ending = loop {
         if inbox.recv_many(&mut messages, MESSAGES_PER_TURN).await == 0 {
             break Ending::AtOnce;
         }
-        if let Some(ending) = messages.drain(..).find_map(|message| shard.take(message)) {
+        if let Some(ending) = messages.drain(..).find_map(|message| shard.dispatch(message)) {
             break ending;
         }
     };
     if let Ending::Clean(reply) = ending {
-        shard.close(reconciling).await;
-        let _ = reply.send(shard.checkpoint_state());
+        shard.replicas.close(reconciling).await;
+        let _ = reply.send(shard.replicas.checkpoint_state());
     }
 }
 
-/// What a shard does for ever beside its messages.
-fn begin_tasks(shard: &Rc<ReplicaManager>) {
-    spawn(Class::Foreground, shard.outbox.clone().run()).detach();
-    spawn(Class::Foreground, shard.clone().lend()).detach();
-    spawn(Class::Foreground, shard.clone().propose()).detach();
-    spawn(Class::Foreground, Coordination::keep_time(shard.clone())).detach();
-    spawn(Class::Background, Coordination::keep_retention(shard.clone())).detach();
-    spawn(Class::Background, shard.clone().look_after_replicas()).detach();
-    spawn(Class::Background, shard.clone().look_after_logs()).detach();
-    spawn(Class::Background, shard.clone().show()).detach();
-    spawn(Class::Background, shard.clone().follow_tier()).detach();
-    spawn(Class::Background, shard.clone().look_after_tier()).detach();
-    spawn(Class::Background, shard.clone().sweep_tier()).detach();
-}
-
 /// How a shard ends.
-pub(crate) enum Ending {
+enum Ending {
     /// Every log is closed first.
     Clean(Reply<ShardCheckpoint>),
     /// As a crash would: the process cannot go on.

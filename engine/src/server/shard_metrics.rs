@@ -8,8 +8,10 @@ use std::time::Duration;
 use sakia_io::{idle_time, now, sleep};
 use sakia_protocol::ids::{PartitionIndex, PartitionKey};
 
+use crate::coordinators::CoordinatorRuntime;
 use crate::counters::replicas::LedFigures;
-use crate::replica_manager::{Partition, ReplicaManager};
+use crate::partition::Partition;
+use crate::replica_manager::ReplicaManager;
 
 const EVERY: Duration = Duration::from_secs(1);
 
@@ -20,13 +22,14 @@ const SHUTTING_DOWN: i64 = 6;
 
 impl ReplicaManager {
     /// Shows everything, for ever.
-    pub(crate) async fn show(self: Rc<Self>) {
+    pub(crate) async fn show(self: Rc<Self>, coordinators: Rc<CoordinatorRuntime>) {
         if self.id.index() == 0 && self.tier.is_some() {
             self.counters.bill.prices.with(&[&self.settings.tier.prices.source]).set(1);
         }
         loop {
             self.show_roles();
             self.show_work();
+            coordinators.show(&self.counters.groups, &self.id.index().to_string());
             sleep(EVERY).await;
         }
     }
@@ -86,10 +89,9 @@ impl ReplicaManager {
         let shard = self.id.index().to_string();
         let lag = partitions.values().map(|partition| partition.lag()).max().unwrap_or(0);
         self.counters.replicas.max_lag.with(&[&shard]).set(lag);
-        self.counters.waiting.mailbox.with(&[&shard]).set(number(self.addresses.shards[self.id.index()].len()));
+        self.counters.waiting.mailbox.with(&[&shard]).set(number(self.shards[self.id.index()].len()));
         self.show_idle(&shard);
         self.show_tier_work(&shard);
-        self.coordination.show(&self.counters.groups, &shard);
         if self.id.index() == 0 {
             let state = match self.broker_epoch() {
                 _ if self.stopping.get() || self.handing_over.get() > 0 => SHUTTING_DOWN,

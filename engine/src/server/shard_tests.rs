@@ -59,15 +59,21 @@ use sakia_remote::wal_tag::{Change, FetchPlace, WalRequest, Wants};
 use sakia_replication::IsrProposal;
 use sakia_replication::read_ahead::Through;
 
+use super::mailboxes::{Mailboxes, ShardMessage};
+use crate::cluster::messages::{ClusterUpdate, ControlMessage};
 use crate::counters::BrokerCounters;
-use crate::messages::{
-    Acks, Addresses, CombinerMessage, ConsumerReader, ControlMessage, FetchOrder, FetcherMessage, Followed,
-    PartitionRead, ProduceBatch, ProduceOrder, Produced, ReadResult, Reader, Refusal, ReplicaReader, Replicated,
-    ReplicatedBytes, ShardCheckpoint, ShardMessage,
+use crate::partition::messages::{
+    Acks, ConsumerReader, FetcherMessage, FetcherUpdate, Followed, PartitionRead, Produced, ReadResult, Refusal,
+    ReplicaReader, Replicated, ReplicatedBytes,
 };
 use crate::placement::{Placement, ShardId};
 use crate::remote_wal::combiner::BucketState;
-use crate::replica_manager::{FolderState, ShardStart, run};
+use crate::remote_wal::messages::CombinerMessage;
+use crate::replica_manager::FolderState;
+use crate::replica_manager::messages::{
+    FetchOrder, ProduceBatch, ProduceOrder, Reader, ReplicaMessage, ShardCheckpoint,
+};
+use crate::server::shard::{ShardStart, run};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const ME: BrokerId = BrokerId::new(1);
@@ -79,8 +85,20 @@ const PORT: u16 = 9092;
 /// Shards of one broker; those that are not real are played by the test.
 #[derive(Clone)]
 struct Broker {
-    addresses: Addresses,
+    mailboxes: Mailboxes,
     failure: Signal,
+}
+
+impl From<ReplicaMessage> for ShardMessage {
+    fn from(message: ReplicaMessage) -> Self {
+        Self::Replica(message)
+    }
+}
+
+impl From<ClusterUpdate> for ShardMessage {
+    fn from(update: ClusterUpdate) -> Self {
+        Self::Cluster(update)
+    }
 }
 
 struct Rig {
@@ -112,7 +130,7 @@ impl Rig {
         world.machine("other");
         let (senders, mut inboxes): (Vec<_>, Vec<_>) = (0..2).map(|_| mailbox(1024)).unzip();
         let (control, control_inbox) = mailbox(64);
-        let addresses = Addresses { shards: senders.into(), combiner, control };
+        let mailboxes = Mailboxes { shards: senders.into(), combiner, control };
         let (checkpoint, mut checkpoints) = mailbox::<Reply<()>>(16);
         let failure = Signal::new();
         let settings = Arc::new(settings());
@@ -125,7 +143,7 @@ impl Rig {
                 id: ShardId::new(played_count + number),
                 settings: settings.clone(),
                 inbox,
-                addresses: addresses.clone(),
+                mailboxes: mailboxes.clone(),
                 counters: counters.clone(),
                 folder: folder.clone(),
                 listen: vec![SocketAddr::from(([0, 0, 0, 0], PORT))],
@@ -142,12 +160,12 @@ impl Rig {
         }
         let saved = Rc::new(RefCell::new(ShardCheckpoint::default()));
         let is_ending = Rc::new(Cell::new(false));
-        let (file, last, is_over) = (saved.clone(), addresses.shards[1].clone(), is_ending.clone());
+        let (file, last, is_over) = (saved.clone(), mailboxes.shards[1].clone(), is_ending.clone());
         world.spawn_client(&machine, async move {
             sakia_io::fs::create_dir_all("/data".as_ref()).await.unwrap();
             while let Some(written) = checkpoints.recv().await.filter(|_| !is_over.get()) {
                 let (reply, state) = oneshot();
-                if last.send(ShardMessage::Checkpoint { reply }).await.is_ok()
+                if last.send(ReplicaMessage::Checkpoint { reply }.into()).await.is_ok()
                     && let Some(state) = state.await
                 {
                     file.replace(state);
@@ -156,7 +174,7 @@ impl Rig {
             }
         });
         world.run_for(Duration::from_millis(50));
-        let broker = Broker { addresses, failure };
+        let broker = Broker { mailboxes, failure };
         let (played, control) = (inboxes, Some(control_inbox));
         Self { world, machine, broker, played, applied, control, registry, saved, is_ending }
     }
@@ -268,19 +286,19 @@ fn replicated(records: i64, base: i64, leader_epoch: i32) -> Bytes {
 }
 
 impl Broker {
-    async fn tell(&self, shard: usize, message: ShardMessage) {
-        assert!(self.addresses.shards[shard].send(message).await.is_ok(), "the shard runs");
+    async fn tell(&self, shard: usize, message: impl Into<ShardMessage>) {
+        assert!(self.mailboxes.shards[shard].send(message.into()).await.is_ok(), "the shard runs");
     }
 
     async fn image(&self, shards: &[usize], events: &[Event]) {
         let image = image(events);
         for shard in shards {
-            self.tell(*shard, ShardMessage::Image { index: MetadataIndex::new(2), image: image.clone() }).await;
+            self.tell(*shard, ClusterUpdate::Image { index: MetadataIndex::new(2), image: image.clone() }).await;
         }
     }
 
     async fn delta(&self, shard: usize, index: i64, events: Vec<Event>) {
-        self.tell(shard, ShardMessage::Delta { index: MetadataIndex::new(index), events: events.into() }).await;
+        self.tell(shard, ClusterUpdate::Delta { index: MetadataIndex::new(index), events: events.into() }).await;
     }
 
     /// Produces one batch, as soon as the partition is led.
@@ -290,7 +308,7 @@ impl Broker {
             let (reply, answer) = oneshot();
             let batches = vec![ProduceBatch { row: 0, key, batch: batch(records) }];
             let order = ProduceOrder { batches, acks, timeout: Duration::from_millis(500), reply };
-            self.tell(shard, ShardMessage::Produce(order)).await;
+            self.tell(shard, ReplicaMessage::Produce(order)).await;
             let outcome = answer.await.expect("the shard runs").remove(0).outcome;
             match outcome {
                 Err(refusal) if refusal.code == ErrorCode::NotLeaderOrFollower => {
@@ -319,7 +337,7 @@ impl Broker {
         };
         let order =
             FetchOrder { reads: vec![read], bytes_max: 1 << 20, first: AtLeastOne::Yes, reader, waiter: None, reply };
-        self.tell(shard, ShardMessage::Fetch(order)).await;
+        self.tell(shard, ReplicaMessage::Fetch(order)).await;
         answer.await.expect("the shard runs").remove(0)
     }
 
@@ -327,7 +345,7 @@ impl Broker {
     async fn replicate(&self, followed: &Followed, what: ReplicatedBytes) {
         let Followed { key, generation, leader_epoch, .. } = *followed;
         let rows = vec![Replicated { key, generation, leader_epoch, what }];
-        self.tell(followed.shard.index(), ShardMessage::Replicated(rows)).await;
+        self.tell(followed.shard.index(), ReplicaMessage::Replicated(rows)).await;
     }
 
     /// Hands on records of a leader whose log starts at 0, and what it has committed.
@@ -342,7 +360,7 @@ impl Broker {
 async fn follows(fetchers: &mut Receiver<ShardMessage>) -> Followed {
     loop {
         let message = fetchers.recv().await.expect("the shard runs");
-        if let ShardMessage::Fetcher { message: FetcherMessage::Follow(followed), .. } = message {
+        if let ShardMessage::Fetcher(FetcherUpdate { message: FetcherMessage::Follow(followed), .. }) = message {
             return followed;
         }
     }
@@ -524,12 +542,12 @@ fn a_log_that_could_not_be_opened_is_tried_again_and_others_are_served_meanwhile
         sleep(Duration::from_secs(3)).await;
         assert!(applied.load(Ordering::Acquire) >= 0, "one bad log does not keep the broker out of service");
         let (reply, state) = oneshot();
-        broker.tell(1, ShardMessage::Checkpoint { reply }).await;
+        broker.tell(1, ReplicaMessage::Checkpoint { reply }).await;
         assert!(!state.await.unwrap().is_complete, "what the files say of the bad one stays");
         disk.heal();
         broker.produce(bad, 2, Acks::All).await.expect("it is committed");
         let (reply, state) = oneshot();
-        broker.tell(1, ShardMessage::Checkpoint { reply }).await;
+        broker.tell(1, ReplicaMessage::Checkpoint { reply }).await;
         assert!(state.await.unwrap().is_complete);
     });
     assert!(!rig.broker.failure.is_raised(), "the folder works");
@@ -798,11 +816,11 @@ fn a_broker_about_to_stop_appends_nothing_more_and_says_so_when_its_followers_ha
         broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME, OTHER]))]).await;
         broker.produce(key, 3, Acks::Leader).await.expect("it is stored");
         let (reply, mut handed_over) = oneshot();
-        broker.tell(1, ShardMessage::HandOver { reply }).await;
+        broker.tell(1, ClusterUpdate::HandOver { reply }).await;
         let (reply, answer) = oneshot();
         let batches = vec![ProduceBatch { row: 0, key, batch: batch(1) }];
         let order = ProduceOrder { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
-        broker.tell(1, ShardMessage::Produce(order)).await;
+        broker.tell(1, ReplicaMessage::Produce(order)).await;
         let refused = answer.await.expect("the shard runs").remove(0).outcome.expect_err("nothing more is appended");
         assert_eq!((refused.code, refused.leader), (ErrorCode::NotLeaderOrFollower, None));
         broker.fetch(key, 0, replica(1)).await;
@@ -810,7 +828,7 @@ fn a_broker_about_to_stop_appends_nothing_more_and_says_so_when_its_followers_ha
         broker.fetch(key, 3, replica(2)).await;
         handed_over.await.expect("the follower has it all");
         let (reply, nothing_led) = oneshot();
-        broker.tell(0, ShardMessage::HandOver { reply }).await;
+        broker.tell(0, ClusterUpdate::HandOver { reply }).await;
         nothing_led.await.expect("at once");
     });
 }
@@ -925,7 +943,7 @@ fn acks_all_whose_isr_shrank_below_the_minimum_after_the_append_is_not_acknowled
         let (reply, answer) = oneshot();
         let batches = [late, key].map(|key| ProduceBatch { row: 0, key, batch: batch(2) }).into();
         let order = ProduceOrder { batches, acks: Acks::All, timeout: Duration::from_secs(10), reply };
-        broker.tell(1, ShardMessage::Produce(order)).await;
+        broker.tell(1, ReplicaMessage::Produce(order)).await;
         let mut number = 1;
         broker.fetch(key, 0, replica(number)).await;
         while broker.fetch(key, 2, consumer()).await.records.is_empty() {
@@ -957,7 +975,7 @@ fn a_failed_disk_raises_the_failure_and_halt_ends_the_shards_at_once() {
         let (reply, answer) = oneshot();
         let batches = vec![ProduceBatch { row: 0, key, batch: batch(1) }];
         let order = ProduceOrder { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
-        broker.tell(1, ShardMessage::Produce(order)).await;
+        broker.tell(1, ReplicaMessage::Produce(order)).await;
         broker.failure.wait().await;
         let refused = answer.await.expect("the shard runs").remove(0).outcome.expect_err("it was not stored");
         assert_eq!(refused.code, ErrorCode::KafkaStorageError);

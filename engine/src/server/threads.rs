@@ -11,55 +11,31 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use sakia_config::Settings;
-use sakia_io::{Receiver, Reply, Sender, ShardHandle, ShardSpec, Signal, Spawner, mailbox, oneshot, timeout};
+use sakia_io::{Receiver, Reply, Sender, ShardHandle, ShardSpec, Signal, Spawner, oneshot, timeout};
 use tracing::warn;
 
-use super::StoreFactory;
 use super::log_dir::join;
+use super::mailboxes::{Mailboxes, ShardMessage};
+use super::{StoreFactory, shard};
 use crate::counters::BrokerCounters;
-use crate::messages::{Addresses, CombinerMessage, ControlMessage, ShardCheckpoint, ShardMessage};
 use crate::placement::ShardId;
 use crate::remote_wal::combiner;
 use crate::remote_wal::combiner::{BucketState, CombinerStart};
-use crate::replica_manager as shard;
-use crate::replica_manager::{FolderState, ShardStart};
+use crate::remote_wal::messages::CombinerMessage;
+use crate::replica_manager::FolderState;
+use crate::replica_manager::messages::ShardCheckpoint;
 use crate::server::STOP_LIMIT;
+use crate::server::shard::ShardStart;
 use crate::tiered_storage::SharedTier;
-
-/// Messages in the control shard's mailbox. At the bound senders wait.
-const CONTROL_MAILBOX: usize = 1024;
-
-/// Messages in the combiner's mailbox. At the bound shards keep their ranges and offer them again.
-const COMBINER_MAILBOX: usize = 4096;
-
-/// Messages in a shard's mailbox. At the bound senders wait; answers never go through it.
-const SHARD_MAILBOX: usize = 4096;
-const _: () = assert!(crate::placement::MESSAGES_PER_TURN <= SHARD_MAILBOX);
 
 /// Handles of the threads beside the control shard.
 pub(super) type Handles = Arc<Mutex<Vec<ShardHandle>>>;
-
-/// The receiving ends of a broker's mailboxes.
-pub(super) struct Inboxes {
-    pub(super) shards: Vec<Receiver<ShardMessage>>,
-    pub(super) combiner: Receiver<CombinerMessage>,
-    pub(super) control: Receiver<ControlMessage>,
-}
-
-/// Mailboxes for every thread; the combiner is reached only if there is a bucket.
-pub(super) fn mailboxes(shards: usize, store: Option<&StoreFactory>) -> (Addresses, Inboxes) {
-    let (senders, inboxes): (Vec<_>, Vec<_>) = (0..shards).map(|_| mailbox::<ShardMessage>(SHARD_MAILBOX)).unzip();
-    let (control, control_inbox) = mailbox::<ControlMessage>(CONTROL_MAILBOX);
-    let (combiner, combiner_inbox) = mailbox::<CombinerMessage>(COMBINER_MAILBOX);
-    let addresses = Addresses { shards: senders.into(), combiner: store.is_some().then_some(combiner), control };
-    (addresses, Inboxes { shards: inboxes, combiner: combiner_inbox, control: control_inbox })
-}
 
 /// What the threads of a broker share.
 pub(super) struct Threads<'a> {
     pub(super) spawner: &'a dyn Spawner,
     pub(super) settings: &'a Arc<Settings>,
-    pub(super) addresses: &'a Addresses,
+    pub(super) mailboxes: &'a Mailboxes,
     pub(super) counters: Arc<BrokerCounters>,
     pub(super) bucket: BucketState,
     pub(super) failure: &'a Signal,
@@ -99,7 +75,7 @@ impl Threads<'_> {
                 id: ShardId::new(number),
                 settings: self.settings.clone(),
                 inbox,
-                addresses: self.addresses.clone(),
+                mailboxes: self.mailboxes.clone(),
                 counters: self.counters.clone(),
                 folder: with.folder.clone(),
                 checkpoint: with.checkpoint.clone(),
@@ -126,8 +102,8 @@ impl Threads<'_> {
         let start = CombinerStart {
             settings: self.settings.clone(),
             inbox,
-            shards: self.addresses.shards.clone(),
-            control: self.addresses.control.clone(),
+            shards: self.mailboxes.to_shards(ShardMessage::RemoteWal),
+            control: self.mailboxes.control.clone(),
             counters: self.counters.clone(),
             metadata_index,
             prefix,
@@ -148,11 +124,11 @@ impl Threads<'_> {
 
 /// Closes every log, all shards at once; gives what the checkpoint files are to hold. A shard that does not end in time is
 /// left: its next start recovers.
-pub(super) async fn stop_shards(addresses: &Addresses) -> Option<ShardCheckpoint> {
+pub(super) async fn stop_shards(mailboxes: &Mailboxes) -> Option<ShardCheckpoint> {
     let mut answers = Vec::new();
     let mut whole = ShardCheckpoint { rows: Vec::new(), is_complete: true };
     let asked = timeout(STOP_LIMIT, async {
-        for shard in addresses.shards.iter() {
+        for shard in mailboxes.shards.iter() {
             let (reply, answer) = oneshot();
             shard.send(ShardMessage::Stop { reply }).await.ok()?;
             answers.push(answer);
@@ -171,8 +147,8 @@ pub(super) async fn stop_shards(addresses: &Addresses) -> Option<ShardCheckpoint
 }
 
 /// Lets what is in flight to the bucket end.
-pub(super) async fn stop_combiner(addresses: &Addresses) {
-    let Some(combiner) = &addresses.combiner else { return };
+pub(super) async fn stop_combiner(mailboxes: &Mailboxes) {
+    let Some(combiner) = &mailboxes.combiner else { return };
     let (reply, answer) = oneshot();
     let asked = timeout(STOP_LIMIT, async {
         let _ = combiner.send(CombinerMessage::Stop { reply }).await;
@@ -184,12 +160,12 @@ pub(super) async fn stop_combiner(addresses: &Addresses) {
 }
 
 /// Ends all threads at once: the process cannot go on, and what goes on would acknowledge (R6).
-pub(super) async fn halt(addresses: &Addresses) {
-    for shard in addresses.shards.iter() {
+pub(super) async fn halt(mailboxes: &Mailboxes) {
+    for shard in mailboxes.shards.iter() {
         // One that is gone, or does not take messages any more, ends with the process.
         let _ = timeout(STOP_LIMIT, shard.send(ShardMessage::Halt)).await;
     }
-    if let Some(combiner) = &addresses.combiner {
+    if let Some(combiner) = &mailboxes.combiner {
         let (reply, _) = oneshot();
         let _ = timeout(STOP_LIMIT, combiner.send(CombinerMessage::Stop { reply })).await;
     }

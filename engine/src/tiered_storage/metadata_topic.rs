@@ -31,10 +31,11 @@ use sakia_remote::tier::{SegmentChange, SegmentState, TIER_METADATA_TOPIC, TierE
 use sakia_remote::{ObjectKey, ObjectStore, StoreError};
 use tracing::{info, warn};
 
-use crate::messages::ControlMessage;
+use crate::cluster::messages::ControlMessage;
+use crate::partition::Partition;
 use crate::partition::leader::DECOMPRESSED_BYTES_MAX;
 use crate::remote_wal::gc::incarnations::FORGOTTEN_KEPT;
-use crate::replica_manager::{Partition, ReplicaManager};
+use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::limits::{
     TIER_CACHE_BYTES, TIER_CACHE_BYTES_PER_SHARD_MIN, TIER_METADATA_BYTES, TIER_METADATA_WAIT, TIER_SEARCHES_MAX,
     TIER_TELL_LIMIT,
@@ -194,7 +195,7 @@ impl ReplicaManager {
     async fn create_tier_topic(&self) -> bool {
         let (reply, answer) = oneshot();
         let message = ControlMessage::AutoCreate { names: vec![TIER_METADATA_TOPIC.to_owned()], reply };
-        let sent = self.addresses.control.send(message).await.is_ok();
+        let sent = self.control.send(message).await.is_ok();
         let codes = if sent { answer.await.unwrap_or_default() } else { Vec::new() };
         let refused = codes.iter().map(|(_, code)| *code).find(|code| *code != ErrorCode::None);
         if let Some(code) = refused {

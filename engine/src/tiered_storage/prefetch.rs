@@ -9,9 +9,9 @@ use sakia_protocol::ids::Offset;
 use sakia_remote::tier::Contents;
 
 use crate::partition::Partition;
-use crate::replica_manager::ShardTier;
 use crate::tiered_storage::Tiered;
 use crate::tiered_storage::limits::TIER_PARTS_AHEAD;
+use crate::tiered_storage::metadata_topic::ShardTier;
 use crate::tiered_storage::read_cache::{PartPlace, Payer};
 
 impl Partition {

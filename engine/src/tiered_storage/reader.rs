@@ -23,10 +23,11 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::tier::event::place_of;
 use sakia_remote::tier::{Contents, TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC, TierEvent};
 
-use crate::messages::{ConsumerReader, ReadResult, TierSearch};
 use crate::partition::Partition;
-use crate::replica_manager::{ReplicaManager, ShardTier};
+use crate::partition::messages::{ConsumerReader, ReadResult, TierSearch};
+use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::batches::{Found, Wanted, select};
+use crate::tiered_storage::metadata_topic::ShardTier;
 use crate::tiered_storage::metrics::BROKER;
 use crate::tiered_storage::read_cache::{PartPlace, Payer};
 use crate::tiered_storage::segment_catalog::{Taken, agreed_end};

@@ -18,7 +18,7 @@ use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
 
 use super::harness::{Cluster, FakeBroker, SECOND, plain};
-use crate::messages::ControlMessage;
+use crate::cluster::messages::ControlMessage;
 
 /// The broker that leads the first partition of a topic, and the other one.
 fn by_leadership<'a>(topic: &str, one: &'a FakeBroker, two: &'a FakeBroker) -> (&'a FakeBroker, &'a FakeBroker) {

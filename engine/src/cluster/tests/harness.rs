@@ -24,9 +24,9 @@ use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, PartitionIndex, 
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest, CreateTopicsResponse};
 
 use crate::cluster as broker;
+use crate::cluster::messages::{ClusterUpdate, CombinerUpdate, ControlMessage};
 use crate::cluster::store_capabilities::Confirming;
 use crate::cluster::{BrokerControl, Stopped};
-use crate::messages::{Addresses, CombinerMessage, ControlMessage, ShardMessage};
 
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -291,19 +291,21 @@ async fn run_broker(settings: Arc<Settings>, inbox: Receiver<ControlMessage>, pr
     let clean_stop = CleanStop::take(&folder).await.unwrap();
     let identity = FolderIdentity::read(&folder).await.unwrap();
     let directory = identity.as_ref().map_or_else(random_uuid, |identity| identity.directory);
-    let (shards, inboxes): (Vec<_>, Vec<_>) = (0..SHARDS).map(|_| mailbox::<ShardMessage>(4)).unzip();
-    let (combiner, combiner_inbox) = mailbox::<CombinerMessage>(4);
+    let (shards, inboxes): (Vec<_>, Vec<_>) = (0..SHARDS).map(|_| mailbox::<ClusterUpdate>(4)).unzip();
+    let (combiner, combiner_inbox) = mailbox::<CombinerUpdate>(4);
     let applied: Vec<Arc<AtomicI64>> = (0..SHARDS).map(|_| Arc::new(AtomicI64::new(-1))).collect();
     let node = settings.node_id;
     for (inbox, applied) in inboxes.into_iter().zip(&applied) {
         spawn(Class::Foreground, fake_shard(node, inbox, applied.clone(), process.seen.clone())).detach();
     }
     spawn(Class::Foreground, fake_combiner(combiner_inbox, process.seen.clone())).detach();
-    let addresses = Addresses { shards: shards.into(), combiner: Some(combiner), control: process.control };
+    // The mailbox stays open while the broker runs, as it does in a process whose shards hold senders.
+    let _control = process.control;
     let stopped = broker::run(BrokerControl {
         settings,
         inbox,
-        addresses,
+        shards: shards.into(),
+        combiner: Some(combiner),
         applied: applied.into(),
         metadata_index: process.metadata_index,
         folder: folder.clone(),
@@ -332,11 +334,11 @@ fn random_uuid() -> Uuid {
 }
 
 /// Follows the metadata as a shard does, and checks what a shard relies on.
-async fn fake_shard(me: BrokerId, mut inbox: Receiver<ShardMessage>, applied: Arc<AtomicI64>, seen: Arc<Mutex<Seen>>) {
+async fn fake_shard(me: BrokerId, mut inbox: Receiver<ClusterUpdate>, applied: Arc<AtomicI64>, seen: Arc<Mutex<Seen>>) {
     let mut own: Option<Image> = None;
     while let Some(message) = inbox.recv().await {
         let index = match message {
-            ShardMessage::Image { index, image } => {
+            ClusterUpdate::Image { index, image } => {
                 assert_eq!(image.index, index);
                 // R2: the image holds the registration of this process.
                 let registration = image.brokers.get(&me).expect("a delivered image knows its broker");
@@ -349,7 +351,7 @@ async fn fake_shard(me: BrokerId, mut inbox: Receiver<ShardMessage>, applied: Ar
                 }
                 index
             }
-            ShardMessage::Delta { index, events } => {
+            ClusterUpdate::Delta { index, events } => {
                 let image = own.as_mut().expect("an image comes before what changed");
                 assert!(index > image.index, "metadata comes in order, once");
                 events.iter().for_each(|event| image.apply(index, event));
@@ -361,24 +363,23 @@ async fn fake_shard(me: BrokerId, mut inbox: Receiver<ShardMessage>, applied: Ar
                 }
                 index
             }
-            ShardMessage::HandOver { reply } => {
+            ClusterUpdate::HandOver { reply } => {
                 seen.lock().unwrap().hand_overs += 1;
                 let _ = reply.send(());
                 continue;
             }
-            ShardMessage::Resume => {
+            ClusterUpdate::Resume => {
                 seen.lock().unwrap().hand_overs -= 1;
                 continue;
             }
-            _ => panic!("the control shard sends metadata, hand-overs and their ends only"),
         };
         applied.store(index.get(), Ordering::Release);
     }
 }
 
-async fn fake_combiner(mut inbox: Receiver<CombinerMessage>, seen: Arc<Mutex<Seen>>) {
+async fn fake_combiner(mut inbox: Receiver<CombinerUpdate>, seen: Arc<Mutex<Seen>>) {
     while let Some(message) = inbox.recv().await {
-        if let CombinerMessage::Registered { broker_epoch, incarnation, .. } = message {
+        if let CombinerUpdate::Registered { broker_epoch, incarnation, .. } = message {
             let mut seen = seen.lock().unwrap();
             assert_eq!(incarnation, seen.image.incarnation);
             seen.registrations.push(broker_epoch);

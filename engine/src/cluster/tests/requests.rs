@@ -23,7 +23,7 @@ use sakia_protocol::messages::incremental_alter_configs::{
 use sakia_replication::{IsrProposal, Proposed};
 
 use super::harness::{Cluster, FakeBroker, plain};
-use crate::messages::ControlMessage;
+use crate::cluster::messages::ControlMessage;
 
 fn names(codes: &[(String, ErrorCode)]) -> Vec<(&str, ErrorCode)> {
     codes.iter().map(|(name, code)| (name.as_str(), *code)).collect()

@@ -41,9 +41,10 @@ use tracing::info;
 
 use super::metadata_topic::ordering::Announcements;
 use super::object_ack::stream::{Gapless, GaplessStream};
+use crate::cluster::messages::{CombinerUpdate, ControlMessage};
 use crate::counters::BrokerCounters;
-use crate::messages::{CombinerMessage, ControlMessage, HistoryOrder, SearchOrder, ShardMessage};
 use crate::placement::MESSAGES_PER_TURN;
+use crate::remote_wal::messages::{CombinerMessage, HistoryOrder, RemoteWalMessage, SearchOrder};
 use bucket::Bucket;
 pub use bucket_state::BucketState;
 pub(crate) use quiet::{Matter, Quiet};
@@ -56,7 +57,7 @@ pub struct CombinerStart {
     /// Messages in.
     pub inbox: Receiver<CombinerMessage>,
     /// Owner shards, by number.
-    pub shards: Arc<[Sender<ShardMessage>]>,
+    pub shards: Arc<[Sender<RemoteWalMessage>]>,
     /// Told when a stream is over.
     pub control: Sender<ControlMessage>,
     /// What is counted.
@@ -85,7 +86,7 @@ pub(crate) struct Combiner {
     pub(crate) buckets: Vec<Rc<Bucket>>,
     /// Of the requests to all of them.
     pub(crate) requests: StoreCounters,
-    pub(crate) shards: Arc<[Sender<ShardMessage>]>,
+    pub(crate) shards: Arc<[Sender<RemoteWalMessage>]>,
     pub(crate) control: Sender<ControlMessage>,
     pub(crate) counters: Arc<BrokerCounters>,
     pub(crate) metadata_index: Arc<AtomicI64>,
@@ -214,11 +215,11 @@ impl Combiner {
             CombinerMessage::Get(objects) => self.get(objects),
             CombinerMessage::Search(order) => self.add_search(order),
             CombinerMessage::ReadSlice { slice, reply } => self.read_slice(slice, reply),
-            CombinerMessage::Registered { broker_epoch, incarnation, remembered } => {
+            CombinerMessage::Cluster(CombinerUpdate::Registered { broker_epoch, incarnation, remembered }) => {
                 self.remembered.set(remembered);
                 self.begin_stream(broker_epoch, incarnation);
             }
-            CombinerMessage::Active(brokers) => *self.active.borrow_mut() = brokers,
+            CombinerMessage::Cluster(CombinerUpdate::Active(brokers)) => *self.active.borrow_mut() = brokers,
             CombinerMessage::Stop { reply } => return Some(reply),
         }
         None

@@ -25,8 +25,9 @@ use tracing::{error, warn};
 use super::bucket::Bucket;
 use super::slots::Stream;
 use super::{Combiner, Matter};
-use crate::messages::{Announced, Announcement, LentRanges, PublishedSlice, ReturnedRange, ShardMessage};
+use crate::partition::messages::{PublishedSlice, ReturnedRange};
 use crate::remote_wal::gc::by_age::passed_ms;
+use crate::remote_wal::messages::{Announced, Announcement, LentRanges, RemoteWalMessage};
 
 impl Combiner {
     /// Queues ranges; what does not fit goes back at once, and its followers get bytes.
@@ -252,7 +253,7 @@ impl Combiner {
             return;
         }
         let count = u64::try_from(objects.len()).unwrap_or(u64::MAX);
-        if self.shards[0].try_send(ShardMessage::Announce(objects)).is_err() {
+        if self.shards[0].try_send(RemoteWalMessage::Announce(objects)).is_err() {
             self.counters.announcements_dropped.add(count);
         }
     }
@@ -280,7 +281,7 @@ impl Combiner {
             });
         }
         for (shard, slices) in by_shard {
-            let _ = self.shards[shard].send(ShardMessage::Published(slices)).await;
+            let _ = self.shards[shard].send(RemoteWalMessage::Published(slices)).await;
         }
     }
 
@@ -295,7 +296,7 @@ impl Combiner {
             });
         }
         for (shard, ranges) in by_shard {
-            let _ = self.shards[shard].send(ShardMessage::Returned(ranges)).await;
+            let _ = self.shards[shard].send(RemoteWalMessage::Returned(ranges)).await;
         }
     }
 
@@ -308,7 +309,7 @@ impl Combiner {
         for (shard, ranges) in by_shard {
             let shard = self.shards[shard].clone();
             spawn(Class::Foreground, async move {
-                let _ = shard.send(ShardMessage::Returned(ranges)).await;
+                let _ = shard.send(RemoteWalMessage::Returned(ranges)).await;
             })
             .detach();
         }

@@ -14,9 +14,9 @@ use sakia_remote::store::label::written_ms;
 use sakia_remote::{ObjectKey, StoreError};
 use tracing::warn;
 
-use crate::messages::{Announced, Announcement};
 use crate::remote_wal::combiner::bucket::Bucket;
 use crate::remote_wal::combiner::{Combiner, Matter};
+use crate::remote_wal::messages::{Announced, Announcement};
 
 /// How often the age marks are looked at; a small part of any sensible retention.
 const LOOK: Duration = Duration::from_millis(500);

@@ -23,9 +23,9 @@ use sakia_remote::store::pages::{Pages, delete_all, is_older};
 use sakia_remote::store::{ObjectStore, StoreError};
 use tracing::{debug, info};
 
-use crate::messages::ShardMessage;
 use crate::remote_wal::combiner::Combiner;
 use crate::remote_wal::combiner::bucket::Bucket;
+use crate::remote_wal::messages::RemoteWalMessage;
 use crate::remote_wal::object_ack::recovery::OPENING_RETRY;
 
 /// How long objects that alone may hold something stay after the label beside them was renewed for the last time: as folders that the
@@ -79,7 +79,7 @@ impl Combiner {
     async fn needed_incarnations(&self) -> Option<(Uuid, BTreeSet<Uuid>)> {
         let own = self.incarnation.get()?;
         let (reply, answer) = oneshot();
-        self.shards[0].send(ShardMessage::Incarnations { reply }).await.ok()?;
+        self.shards[0].send(RemoteWalMessage::Incarnations { reply }).await.ok()?;
         let mut needed = answer.await?;
         needed.extend(self.remembered.get());
         needed.insert(own);

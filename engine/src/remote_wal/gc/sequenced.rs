@@ -24,10 +24,11 @@ use sakia_remote::store::{CreateOnly, ListedObject, Listing, Put};
 use sakia_remote::stream_checkpoint::encode;
 use sakia_remote::{ObjectKey, StoreError};
 
-use crate::messages::{ControlMessage, ShardMessage, StoredSlices, ToldLogs};
+use crate::cluster::messages::ControlMessage;
 use crate::placement::Placement;
 use crate::remote_wal::combiner::Combiner;
 use crate::remote_wal::combiner::bucket::Bucket;
+use crate::remote_wal::messages::{RemoteWalMessage, StoredSlices, ToldLogs};
 use crate::remote_wal::object_ack::stream::{GaplessStream, Old};
 use crate::remote_wal::recovery::wal_scan::{SEARCH_HEADS_AT_ONCE, SEARCH_LIMIT, Unread};
 
@@ -105,7 +106,7 @@ impl Combiner {
         let mut told = ToldLogs::new();
         for shard in self.shards.iter() {
             let (reply, answer) = oneshot();
-            let asked = shard.send(ShardMessage::LogStates { reply }).await;
+            let asked = shard.send(RemoteWalMessage::LogStates { reply }).await;
             let answered = if asked.is_ok() { answer.await } else { None };
             // A shard that has ended says nothing of its logs: the broker is stopping.
             let Some(logs) = answered else { return };
@@ -119,7 +120,7 @@ impl Combiner {
     async fn forget_deleted(&self) {
         for (shard, partitions) in self.by_owner(self.gapless.partitions(), |key| *key) {
             let (reply, answer) = oneshot();
-            if self.shards[shard].send(ShardMessage::Deleted { partitions, reply }).await.is_ok() {
+            if self.shards[shard].send(RemoteWalMessage::Deleted { partitions, reply }).await.is_ok() {
                 // A shard that has ended says nothing: the broker is stopping.
                 self.gapless.forget(&answer.await.unwrap_or_default());
             }
@@ -277,7 +278,7 @@ impl Combiner {
         for (shard, ends) in self.by_owner(slices.ends, |(key, _)| *key) {
             let (reply, answer) = oneshot();
             let slices = StoredSlices { stream: slices.stream, metadata_index: slices.metadata_index, ends };
-            let asked = self.shards[shard].send(ShardMessage::AreFree { slices, reply }).await;
+            let asked = self.shards[shard].send(RemoteWalMessage::AreFree { slices, reply }).await;
             if asked.is_err() || answer.await != Some(true) {
                 return false;
             }
@@ -296,7 +297,7 @@ impl Combiner {
 
     async fn is_over(&self, stream: StreamId) -> bool {
         let (reply, answer) = oneshot();
-        let asked = self.shards[0].send(ShardMessage::IsOver { stream, reply }).await;
+        let asked = self.shards[0].send(RemoteWalMessage::IsOver { stream, reply }).await;
         asked.is_ok() && answer.await == Some(true)
     }
 }
@@ -342,9 +343,10 @@ mod tests {
     use sakia_remote::store::SimulatedBucket;
 
     use super::*;
+    use crate::cluster::messages::CombinerUpdate;
     use crate::counters::BrokerCounters;
-    use crate::messages::{CombinerMessage, LentRanges};
     use crate::remote_wal::combiner::{BucketState, CombinerStart, run};
+    use crate::remote_wal::messages::{CombinerMessage, LentRanges};
     use crate::remote_wal::recovery::wal_scan::tests::{object, range_at, settings};
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -352,14 +354,14 @@ mod tests {
     /// A combiner whose shards the test plays. Its controller takes every floor.
     struct Played {
         combiner: Sender<CombinerMessage>,
-        shards: Vec<Receiver<ShardMessage>>,
+        shards: Vec<Receiver<RemoteWalMessage>>,
         room: BucketState,
     }
 
     impl Played {
         /// Registered as broker 1 in its first epoch.
         async fn begin(bucket: &SimulatedBucket, shards: usize) -> Self {
-            let (senders, shards): (Vec<_>, Vec<_>) = (0..shards).map(|_| mailbox::<ShardMessage>(4096)).unzip();
+            let (senders, shards): (Vec<_>, Vec<_>) = (0..shards).map(|_| mailbox::<RemoteWalMessage>(4096)).unzip();
             let ((combiner, inbox), (control, mut asked)) = (mailbox(16), mailbox::<ControlMessage>(16));
             let room = BucketState::default();
             let start = CombinerStart {
@@ -383,7 +385,8 @@ mod tests {
             };
             spawn(Class::Foreground, answering).detach();
             let (broker_epoch, incarnation) = (BrokerEpoch::new(1), Uuid::ZERO);
-            let registered = CombinerMessage::Registered { broker_epoch, incarnation, remembered: None };
+            let registered =
+                CombinerMessage::Cluster(CombinerUpdate::Registered { broker_epoch, incarnation, remembered: None });
             assert!(combiner.send(registered).await.is_ok());
             Self { combiner, shards, room }
         }
@@ -394,9 +397,9 @@ mod tests {
             let answering = async move {
                 while let Some(message) = shard.recv().await {
                     match message {
-                        ShardMessage::AreFree { slices, reply } => drop(reply.send(is_free(slices.stream))),
-                        ShardMessage::IsOver { reply, .. } => drop(reply.send(true)),
-                        ShardMessage::LogStates { reply } => drop(reply.send(ToldLogs::new())),
+                        RemoteWalMessage::AreFree { slices, reply } => drop(reply.send(is_free(slices.stream))),
+                        RemoteWalMessage::IsOver { reply, .. } => drop(reply.send(true)),
+                        RemoteWalMessage::LogStates { reply } => drop(reply.send(ToldLogs::new())),
                         _ => {}
                     }
                 }
@@ -461,7 +464,7 @@ mod tests {
                 let asked = loop {
                     // Whatever else is asked gets no answer.
                     let message = inbox.recv().await.expect("the combiner runs");
-                    if let ShardMessage::Deleted { partitions, .. } = message {
+                    if let RemoteWalMessage::Deleted { partitions, .. } = message {
                         break partitions;
                     }
                 };

@@ -13,7 +13,7 @@ use sakia_protocol::ids::{PartitionKey, Uuid};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::key::StreamId;
 
-use crate::messages::{StoredSlices, ToldLogs};
+use crate::remote_wal::messages::{StoredSlices, ToldLogs};
 use crate::replica_manager::ReplicaManager;
 
 /// Returns whether none of the slices is needed any more.

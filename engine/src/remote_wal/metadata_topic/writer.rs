@@ -16,14 +16,16 @@
 use std::rc::Rc;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_io::{TrySendError, wall_clock_ms};
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
 use sakia_protocol::ids::PartitionKey;
 use sakia_replication::IndexedSlice;
 
-use crate::messages::{Acks, Announced, Announcement, ShardMessage};
+use crate::partition::messages::Acks;
+use crate::remote_wal::RemoteWal;
+use crate::remote_wal::messages::{Announced, Announcement, RemoteWalMessage};
 use crate::replica_manager::ReplicaManager;
-use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 
 const KIND_CREATED: u8 = 0;
 const KIND_DELETED: u8 = 1;
@@ -31,18 +33,19 @@ const KIND_DELETED: u8 = 1;
 const WHOLE_OBJECT: [u8; 4] = 0u32.to_be_bytes();
 
 /// Reports slices that are no longer part of their log's history.
-pub(crate) fn report_discarded(replicas: &Rc<ReplicaManager>, slices: Vec<IndexedSlice>) {
+pub(crate) fn report_discarded(wal: &RemoteWal, slices: Vec<IndexedSlice>) {
     let records = slices.into_iter().map(|IndexedSlice { object, end, .. }| Announcement {
         bucket: object.bucket,
         broker_epoch: object.broker_epoch,
         sequence: object.sequence,
         what: Announced::SliceGone(end),
     });
-    submit(replicas, records.collect());
+    submit(wal, records.collect());
 }
 
 /// Passes records to the shard that owns this broker's partition of the topic. Drops them if its mailbox is full.
-pub(crate) fn submit(replicas: &Rc<ReplicaManager>, objects: Vec<Announcement>) {
+pub(crate) fn submit(wal: &RemoteWal, objects: Vec<Announcement>) {
+    let replicas = &wal.replicas;
     let count = u64::try_from(objects.len()).unwrap_or(u64::MAX);
     let Some(key) = own_partition(replicas) else {
         replicas.counters.announcements_dropped.add(count);
@@ -53,10 +56,8 @@ pub(crate) fn submit(replicas: &Rc<ReplicaManager>, objects: Vec<Announcement>) 
         append(replicas, key, &objects);
         return;
     }
-    let message = ShardMessage::WriteAnnouncements { key, objects };
-    if let Err(TrySendError::Full(_) | TrySendError::Closed(_)) =
-        replicas.addresses.shards[owner.index()].try_send(message)
-    {
+    let message = RemoteWalMessage::WriteAnnouncements { key, objects };
+    if let Err(TrySendError::Full(_) | TrySendError::Closed(_)) = wal.shards[owner.index()].try_send(message) {
         replicas.counters.announcements_dropped.add(count);
     }
 }

@@ -20,8 +20,9 @@ use sakia_protocol::ids::Offset;
 use sakia_remote::continuation::PlacedSlice;
 use tracing::{debug, info, warn};
 
-use crate::messages::{CombinerMessage, HistoryOrder, HistoryPart, Missing, ReadResult};
 use crate::partition::Partition;
+use crate::partition::messages::ReadResult;
+use crate::remote_wal::messages::{CombinerMessage, HistoryOrder, HistoryPart, Missing};
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
 use crate::remote_wal::slice_reader::{READ_AHEAD_SLICES, WalRecoveryError};
 use crate::tiered_storage::batches::{Found, Wanted, select};

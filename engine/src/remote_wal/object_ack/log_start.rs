@@ -14,7 +14,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 
 use super::recovery::request_epoch;
-use crate::messages::RunPlace;
+use crate::cluster::messages::RunPlace;
 use crate::partition::Partition;
 use crate::partition::wal_hooks::WalWriter;
 use crate::remote_wal::RemoteWal;

@@ -10,6 +10,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_controller::command::NewRun;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Backoff, Class, now, oneshot, sleep, spawn};
@@ -25,12 +26,12 @@ use sakia_remote::stream_checkpoint::LogState;
 use tracing::{debug, info, warn};
 
 use super::backfill::runs_below;
-use crate::messages::{CombinerMessage, ControlMessage, HistoryOrder, HistoryPart, Missing, RunPlace};
+use crate::cluster::messages::{ControlMessage, RunPlace};
 use crate::partition::Partition;
 use crate::partition::follower::Cut;
+use crate::remote_wal::messages::{CombinerMessage, HistoryOrder, HistoryPart, Missing};
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
 use crate::remote_wal::slice_reader::{LostSlice, WalRecoveryError};
-use crate::replica_manager::OFFSETS_TOPIC;
 use crate::tiered_storage::reader::Beginning;
 
 /// How often a leader that opens its run looks whether it still leads.
@@ -131,7 +132,7 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>,
 /// Asks the controller to open a WAL epoch. For an epoch that is already open, only the log start offset advances.
 pub(super) async fn request_epoch(wal: &RemoteWal, place: RunPlace, run: NewRun) -> ErrorCode {
     let (reply, response) = oneshot();
-    let sent = wal.replicas.addresses.control.send(ControlMessage::OpenRun { place, run, reply }).await;
+    let sent = wal.replicas.control.send(ControlMessage::OpenRun { place, run, reply }).await;
     let code = if sent.is_ok() { response.await } else { None };
     code.unwrap_or(ErrorCode::NetworkException)
 }

@@ -29,10 +29,11 @@ use sakia_remote::stream_checkpoint::{Checkpoint, LastSlice, LastSlices, LogStat
 use sakia_remote::{FrozenObject, ObjectKey};
 use tracing::{error, warn};
 
-use crate::messages::{Announced, Announcement, LentRanges, RunPlace, ToldLogs};
+use crate::cluster::messages::RunPlace;
 use crate::remote_wal::combiner::bucket::Bucket;
 use crate::remote_wal::combiner::slots::Stream;
 use crate::remote_wal::combiner::{Combiner, Matter};
+use crate::remote_wal::messages::{Announced, Announcement, LentRanges, ToldLogs};
 
 /// Bytes of a checkpoint that say how logs stood, all together. At the bound logs are left out: whoever takes one of these over without it
 /// reads all of it before it serves.

@@ -32,9 +32,9 @@ use sakia_remote::{ObjectKey, StoreError};
 use tracing::{info, warn};
 
 use super::wal_scan::{Unread, again, slices_in};
-use crate::messages::{HistoryOrder, HistoryPart, Missing};
 use crate::remote_wal::combiner::Combiner;
 use crate::remote_wal::combiner::bucket::Bucket;
+use crate::remote_wal::messages::{HistoryOrder, HistoryPart, Missing};
 use crate::remote_wal::object_ack::stream::GaplessStream;
 use crate::remote_wal::recovery::wal_scan::{
     SEARCH_ATTEMPT, SEARCH_GATHER, SEARCH_HEADS_AT_ONCE, SEARCH_RETRY, SEARCH_RETRY_MAX,

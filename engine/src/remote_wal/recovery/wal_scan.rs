@@ -26,9 +26,9 @@ use sakia_remote::store::pages::Pages;
 use sakia_remote::{ObjectKey, StoreError};
 use tracing::{info, warn};
 
-use crate::messages::{SearchOrder, SliceError};
 use crate::remote_wal::combiner::Combiner;
 use crate::remote_wal::combiner::bucket::Bucket;
+use crate::remote_wal::messages::{SearchOrder, SliceError};
 
 /// How long a search waits for one answer of the bucket.
 pub const SEARCH_ATTEMPT: Duration = Duration::from_secs(5);

@@ -6,7 +6,8 @@ use sakia_metadata::image::{ConfigResource, Run};
 use sakia_replication::Proposed;
 
 use super::*;
-use crate::messages::RunPlace;
+use crate::cluster::messages::RunPlace;
+use crate::replica_manager::messages::ReplicaMessage;
 
 /// The place of every run.
 const PLACE: RunPlace =
@@ -64,7 +65,7 @@ async fn asked_run(control: &mut Receiver<ControlMessage>) -> (NewRun, Reply<Err
 async fn delete(broker: &Broker, key: PartitionKey, before: i64) -> Result<Offset, Refusal> {
     let (reply, deleted) = oneshot();
     let (before, limit) = (Some(at(before)), Duration::from_secs(5));
-    broker.tell(1, ShardMessage::DeleteRecords { key, before, limit, reply }).await;
+    broker.tell(1, ReplicaMessage::DeleteRecords { key, before, limit, reply }).await;
     deleted.await.expect("the shard runs")
 }
 

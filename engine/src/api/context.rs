@@ -1,0 +1,52 @@
+//! The services and per-shard state that request handlers share.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use sakia_io::Sender;
+use sakia_io::sync::semaphore::Room;
+
+use super::fetch::{CONSUMER_ANSWER_BYTES, CONSUMER_ANSWER_BYTES_PER_SHARD_MIN};
+use crate::cluster::messages::ControlMessage;
+use crate::coordinators::CoordinatorRuntime;
+use crate::counters::BrokerCounters;
+use crate::replica_manager::ReplicaManager;
+use sakia_config::Settings;
+
+/// What a request handler can use. There is one context per shard.
+pub struct ApiContext {
+    pub(super) config: Arc<Settings>,
+    pub(super) replicas: Rc<ReplicaManager>,
+    pub(super) coordinators: Rc<CoordinatorRuntime>,
+    /// The control thread, which forwards requests to the controller.
+    pub(super) control: Sender<ControlMessage>,
+    pub(super) counters: Arc<BrokerCounters>,
+    pub(super) has_tiered_storage: bool,
+    /// Bounds the record bytes in this shard's fetch responses to consumers.
+    pub(super) response_memory: Rc<Room>,
+    /// Makes produce requests whose validation takes long pause one at a time.
+    pub(super) long_checks: Rc<Room>,
+}
+
+impl ApiContext {
+    #[must_use]
+    pub fn new(
+        replicas: Rc<ReplicaManager>,
+        coordinators: Rc<CoordinatorRuntime>,
+        control: Sender<ControlMessage>,
+        counters: Arc<BrokerCounters>,
+        has_tiered_storage: bool,
+    ) -> Self {
+        let response_bytes = CONSUMER_ANSWER_BYTES / replicas.placement.shard_count();
+        Self {
+            config: replicas.settings.clone(),
+            replicas,
+            coordinators,
+            control,
+            counters,
+            has_tiered_storage,
+            response_memory: Room::new(response_bytes.max(CONSUMER_ANSWER_BYTES_PER_SHARD_MIN)),
+            long_checks: Room::new(1),
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Notifications from the replica manager to the services above it.
+
+use std::cell::RefCell;
+use std::rc::{Rc, Weak};
+
+use sakia_protocol::ids::{LeaderEpoch, PartitionKey};
+
+use crate::partition::Partition;
+
+/// Receives changes to a shard's partitions and to the cluster metadata.
+///
+/// Methods are called synchronously while the replica manager holds no borrow, so they may call back into it.
+pub trait ReplicaListener {
+    /// The partition's log was opened. The partition has no role yet.
+    fn on_partition_added(self: Rc<Self>, _partition: &Rc<Partition>) {}
+
+    /// The partition is the leader in `epoch`. This may be repeated for the same epoch.
+    fn on_become_leader(self: Rc<Self>, _partition: &Rc<Partition>, _epoch: LeaderEpoch) {}
+
+    /// The partition is not, or is about to stop being, the leader. This is also called if it was not the leader before.
+    fn on_resign_leadership(self: Rc<Self>, _key: PartitionKey) {}
+
+    /// The topic's config was applied to an open partition. The config may be unchanged.
+    fn on_config_applied(self: Rc<Self>, _partition: &Rc<Partition>) {}
+
+    /// The partition is about to be stopped and deleted. It still has its role.
+    fn on_partition_removing(self: Rc<Self>, _partition: &Rc<Partition>) {}
+
+    /// The partition's directory was deleted, and the replica manager no longer has the partition.
+    fn on_partition_removed(self: Rc<Self>, _partition: &Rc<Partition>) {}
+
+    /// The topic was removed from the metadata image.
+    fn on_topic_deleted(self: Rc<Self>, _topic: &str) {}
+
+    /// The registration, state or address of a broker may have changed.
+    fn on_brokers_changed(self: Rc<Self>) {}
+}
+
+/// The listeners of a shard. They are held weakly, because each of them holds the replica manager.
+#[derive(Default)]
+pub(crate) struct Listeners(RefCell<Vec<Weak<dyn ReplicaListener>>>);
+
+impl Listeners {
+    pub(crate) fn add(&self, listener: Weak<dyn ReplicaListener>) {
+        self.0.borrow_mut().push(listener);
+    }
+
+    /// Calls every listener in registration order. A listener must not register another one.
+    pub(crate) fn notify(&self, call: impl Fn(Rc<dyn ReplicaListener>)) {
+        self.0.borrow().iter().filter_map(Weak::upgrade).for_each(call);
+    }
+}

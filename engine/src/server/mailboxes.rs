@@ -1,0 +1,76 @@
+//! The mailboxes of a broker's threads.
+//!
+//! Each shard has one mailbox, so that metadata updates and partition requests stay in order. The modules below the
+//! server never see [`ShardMessage`]. Each of them gets senders that accept only its own message type.
+
+use std::sync::Arc;
+
+use sakia_io::{Receiver, Reply, Sender, mailbox};
+
+use crate::cluster::messages::{ClusterUpdate, ControlMessage};
+use crate::coordinators::CoordinatorRequest;
+use crate::partition::messages::FetcherUpdate;
+use crate::remote_wal::messages::{CombinerMessage, RemoteWalMessage};
+use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
+
+/// Capacity of the control thread's mailbox. Senders wait when it is full.
+const CONTROL_MAILBOX_CAPACITY: usize = 1024;
+
+/// Capacity of the combiner's mailbox. When it is full, shards keep their ranges and retry.
+const COMBINER_MAILBOX_CAPACITY: usize = 4096;
+
+/// Capacity of a shard's mailbox. Senders wait when it is full. Responses never pass through it.
+const SHARD_MAILBOX_CAPACITY: usize = 4096;
+const _: () = assert!(crate::placement::MESSAGES_PER_TURN <= SHARD_MAILBOX_CAPACITY);
+
+/// A message to one of a shard's services, or to the shard itself.
+pub(super) enum ShardMessage {
+    Replica(ReplicaMessage),
+    Cluster(ClusterUpdate),
+    RemoteWal(RemoteWalMessage),
+    Fetcher(FetcherUpdate),
+    Coordinator(CoordinatorRequest),
+    /// Flushes and closes all logs, responds with the shard's entries for the checkpoint files, and stops the shard.
+    Stop {
+        reply: Reply<ShardCheckpoint>,
+    },
+    /// Stops the shard immediately after a fatal error, so that it acknowledges nothing more (R6).
+    Halt,
+}
+
+/// The sending ends of all mailboxes.
+#[derive(Clone)]
+pub(super) struct Mailboxes {
+    /// Indexed by shard number.
+    pub(super) shards: Arc<[Sender<ShardMessage>]>,
+    /// `None` if the remote WAL is disabled.
+    pub(super) combiner: Option<Sender<CombinerMessage>>,
+    pub(super) control: Sender<ControlMessage>,
+}
+
+/// The receiving ends of all mailboxes.
+pub(super) struct Inboxes {
+    pub(super) shards: Vec<Receiver<ShardMessage>>,
+    pub(super) combiner: Receiver<CombinerMessage>,
+    pub(super) control: Receiver<ControlMessage>,
+}
+
+impl Mailboxes {
+    pub(super) fn new(shard_count: usize, has_combiner: bool) -> (Self, Inboxes) {
+        let (shards, inboxes): (Vec<_>, Vec<_>) = (0..shard_count).map(|_| mailbox(SHARD_MAILBOX_CAPACITY)).unzip();
+        let (control, control_inbox) = mailbox(CONTROL_MAILBOX_CAPACITY);
+        let (combiner, combiner_inbox) = mailbox(COMBINER_MAILBOX_CAPACITY);
+        let mailboxes = Self { shards: shards.into(), combiner: has_combiner.then_some(combiner), control };
+        (mailboxes, Inboxes { shards: inboxes, combiner: combiner_inbox, control: control_inbox })
+    }
+
+    /// Returns a sender of one module's messages for each shard.
+    pub(super) fn to_shards<M: 'static>(&self, wrap: fn(M) -> ShardMessage) -> Arc<[Sender<M>]> {
+        self.shards.iter().map(|shard| shard.map(wrap)).collect()
+    }
+
+    /// Returns a sender of one module's messages to the combiner, if there is one.
+    pub(super) fn to_combiner<M: 'static>(&self, wrap: fn(M) -> CombinerMessage) -> Option<Sender<M>> {
+        self.combiner.as_ref().map(|combiner| combiner.map(wrap))
+    }
+}
