@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use sakia_io::Sender;
 use sakia_io::sync::semaphore::Room;
+use sakia_network::remote_read_throttle::RightOfWay;
 
 use super::fetch::{CONSUMER_ANSWER_BYTES, CONSUMER_ANSWER_BYTES_PER_SHARD_MIN};
 use crate::cluster::messages::ControlMessage;
 use crate::coordinators::CoordinatorRuntime;
 use crate::counters::BrokerCounters;
 use crate::replica_manager::ReplicaManager;
+use crate::tiered_storage::TieredStorage;
 use sakia_config::Settings;
 
 /// What a request handler can use. There is one context per shard.
@@ -22,6 +24,8 @@ pub struct ApiContext {
     pub(super) control: Sender<ControlMessage>,
     pub(super) counters: Arc<BrokerCounters>,
     pub(super) has_tiered_storage: bool,
+    /// Delays responses served from an object store while the shard handles produce or replication traffic.
+    pub(super) remote_read_throttle: Rc<RightOfWay>,
     /// Bounds the record bytes in this shard's fetch responses to consumers.
     pub(super) response_memory: Rc<Room>,
     /// Makes produce requests whose validation takes long pause one at a time.
@@ -35,7 +39,7 @@ impl ApiContext {
         coordinators: Rc<CoordinatorRuntime>,
         control: Sender<ControlMessage>,
         counters: Arc<BrokerCounters>,
-        has_tiered_storage: bool,
+        tiered: Option<&TieredStorage>,
     ) -> Self {
         let response_bytes = CONSUMER_ANSWER_BYTES / replicas.placement.shard_count();
         Self {
@@ -44,7 +48,8 @@ impl ApiContext {
             coordinators,
             control,
             counters,
-            has_tiered_storage,
+            has_tiered_storage: tiered.is_some(),
+            remote_read_throttle: tiered.map(TieredStorage::throttle).unwrap_or_default(),
             response_memory: Room::new(response_bytes.max(CONSUMER_ANSWER_BYTES_PER_SHARD_MIN)),
             long_checks: Room::new(1),
         }

@@ -193,7 +193,7 @@ async fn consumer(
         let is_all = is_short || (needs_tier && !awaits_tier);
         if expired || failed || bytes >= fetching.bytes_min || (is_all && bytes > 0) {
             let heat = if results.iter().any(|row| row.is_from_tier) {
-                Heat::Cold(context.replicas.right_of_way.clone())
+                Heat::Cold(context.remote_read_throttle.clone())
             } else {
                 Heat::Hot
             };

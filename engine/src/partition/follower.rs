@@ -24,8 +24,8 @@ use tracing::{debug, error, info, warn};
 
 use super::{Partition, Role};
 use crate::partition::messages::{FetcherMessage, Followed, Replicated, ReplicatedBytes};
+use crate::partition::remote_reader::RemoteAuxState;
 use crate::replica_manager::ReplicaManager;
-use crate::tiered_storage::reader::Beginning;
 
 /// How often a replica whose log is to be replaced looks whether it may be elected.
 const REPLACE_LOOK: Duration = Duration::from_millis(200);
@@ -327,15 +327,15 @@ impl Partition {
         end: Offset,
     ) {
         if start > self.log.appended() {
-            let beginning = self.begin_behind_tier(shard, log_start, start);
-            if !matches!(beginning, Beginning::Nothing) {
+            let beginning = self.begin_behind_tier(log_start, start);
+            if !matches!(beginning, RemoteAuxState::NotTiered) {
                 self.counters.tier_beginnings.increment();
             }
             match beginning {
-                Beginning::Nothing => self.cut(shard, leader, Cut::Anew(start)),
+                RemoteAuxState::NotTiered => self.cut(shard, leader, Cut::Anew(start)),
                 // It is asked for again with the next fetch that is refused.
-                Beginning::Awaited => self.report(shard, leader),
-                Beginning::Found(anew) => {
+                RemoteAuxState::Pending => self.report(shard, leader),
+                RemoteAuxState::Ready(anew) => {
                     if anew.producers.is_none() {
                         self.counters.tier_beginning_errors.increment();
                     }

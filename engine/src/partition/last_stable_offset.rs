@@ -11,8 +11,8 @@ use sakia_protocol::ids::Offset;
 use sakia_remote::tier::Aborted;
 
 use super::Partition;
+use super::aborted_transactions::Transactions;
 use crate::partition::messages::ReadResult;
-use crate::tiered_storage::transactions::Transactions;
 
 impl Partition {
     /// The last stable offset, where so much is committed: no transaction is open below it, but one whose first records were deleted.

@@ -7,6 +7,7 @@
 //! Invariant: one writer task per partition drives the log's writes; whatever an end that moved allows happens in
 //! `after_stored`, in one place. Every change of role has a generation of its own (R7).
 
+pub(crate) mod aborted_transactions;
 pub mod delayed;
 pub mod fallback_log;
 pub mod follower;
@@ -19,6 +20,7 @@ pub mod object_ack;
 pub mod read;
 pub mod read_replica;
 pub mod recovery;
+pub mod remote_reader;
 pub mod wal_hooks;
 
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
@@ -32,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Class, Moment, now, spawn};
+use sakia_io::{Class, now, spawn};
 use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionKey};
 use sakia_protocol::planted::{Planted, is_planted};
@@ -44,8 +46,6 @@ use crate::counters::replicas::PartitionFigures;
 use crate::partition::delayed::{Reached, Until, Waiters};
 use crate::partition::messages::FetcherMessage;
 use crate::replica_manager::ReplicaManager;
-use crate::tiered_storage::TierIndex;
-use crate::tiered_storage::metrics::TierFigures;
 use sakia_config::TopicSettings;
 use sakia_io::sync::notify::Wake;
 use sakia_log::{Anew, Log};
@@ -105,14 +105,7 @@ pub struct Partition {
     pub(crate) is_recovering: Cell<bool>,
     /// The writer has ended: nothing more will be stored.
     pub(crate) has_ended: Cell<bool>,
-    /// What of it is in the slow store.
-    pub(crate) tier: RefCell<TierIndex>,
-    /// Segments are being copied there, or deleted.
-    pub(crate) is_tiering: Cell<bool>,
-    /// When this leadership looked for objects there that belong to no segment.
-    pub(crate) tier_swept: Cell<Option<(u64, Moment)>>,
-    /// What is shown of it there.
-    pub(crate) tier_shown: Cell<Option<TierFigures>>,
+    pub(crate) remote_reader: remote_reader::RemoteReaderSlot,
     /// What a log needs that goes on behind the slow store: found, and not begun with yet.
     pub(crate) beginning: RefCell<Option<Box<Anew>>>,
 }
@@ -157,10 +150,7 @@ impl Partition {
             cut_over: Wake::default(),
             is_recovering: Cell::default(),
             has_ended: Cell::new(false),
-            tier: RefCell::default(),
-            is_tiering: Cell::default(),
-            tier_swept: Cell::default(),
-            tier_shown: Cell::default(),
+            remote_reader: shard.remote_reader.clone(),
             beginning: RefCell::default(),
         });
         shard.index.borrow_mut().open(key, generation);
@@ -496,7 +486,6 @@ impl Partition {
         self.leave_role(shard);
         self.begin_generation(shard);
         shard.index.borrow_mut().close(self.key);
-        self.show_tier(shard);
     }
 
     /// Waits until no truncation is under way: a role begins only from an end that stands. One task waits: `reconcile`, and

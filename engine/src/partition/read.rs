@@ -1,5 +1,6 @@
 //! What consumers and curious clients get: records below the high watermark, offsets, ends of epochs.
 
+use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use sakia_log::{AtLeastOne, LogError, LogRead, TimestampQuery};
@@ -13,9 +14,8 @@ use super::{Partition, Role, clock};
 use crate::partition::messages::{
     ConsumerReader, LogAnswer, PartitionRead, Question, ReadResult, Refusal, TierSearch, Waiting,
 };
+use crate::partition::remote_reader::{ReadBounds, RemoteRead};
 use crate::replica_manager::ReplicaManager;
-use crate::tiered_storage::batches::Wanted;
-use crate::tiered_storage::reader::FromTier;
 
 /// Consumers' reads of cold segments that one shard has in flight. Further ones wait in line: many consumers far behind must
 /// not keep the disk from appends and from replicas, whose reads are not counted here.
@@ -74,13 +74,13 @@ impl Partition {
         let asked = match asked < self.log.local_start() {
             false => asked,
             true => {
-                let wanted = Wanted { from: asked, below, bytes_max, at_least_one };
+                let wanted = ReadBounds { from: asked, below, bytes_max, at_least_one };
                 if self.log.lacks_older() {
                     return shard.wal_hooks.read_backfill(self, read.row, wanted);
                 }
-                match self.read_tier(shard, read.row, consumer, wanted) {
-                    FromTier::Row(row) => return *row,
-                    FromTier::GoesOnHere(next) => next,
+                match self.remote_row(shard, read.row, consumer, wanted) {
+                    ControlFlow::Break(row) => return row,
+                    ControlFlow::Continue(next) => next,
                 }
             }
         };
@@ -98,6 +98,27 @@ impl Partition {
             }
             Err(error) => self.read_failed(shard, read.row, consumer, &error),
         }
+    }
+
+    /// Reads from tiered storage. Returns either the result or the offset at which to continue in the local log.
+    fn remote_row(
+        &self,
+        shard: &ReplicaManager,
+        row: usize,
+        consumer: &ConsumerReader,
+        bounds: ReadBounds,
+    ) -> ControlFlow<ReadResult, Offset> {
+        let pending = || ReadResult { awaits_tier: true, ..self.empty_row(row) };
+        ControlFlow::Break(match self.read_remote(consumer.client_id.as_deref(), bounds) {
+            RemoteRead::ContinueLocally(next) => return ControlFlow::Continue(next),
+            RemoteRead::Records { records, aborted } => {
+                ReadResult { records, aborted, is_from_tier: true, ..self.empty_row(row) }
+            }
+            RemoteRead::Pending => pending(),
+            RemoteRead::Withheld => ReadResult { is_withheld: true, ..self.empty_row(row) },
+            RemoteRead::LeaderOnly => self.row_to_leader(shard, row, consumer).unwrap_or_else(pending),
+            RemoteRead::Failed => ReadResult::error(row, ErrorCode::KafkaStorageError),
+        })
     }
 
     /// A read that failed. A replica whose own copy rotted sends the consumer back to the leader by the field that brought it here:
@@ -219,12 +240,7 @@ impl Partition {
     }
 
     /// Answers a question about the log. Leaders only, as in Kafka.
-    pub(crate) async fn answer(
-        self: &Rc<Self>,
-        shard: &Rc<ReplicaManager>,
-        believed: Option<LeaderEpoch>,
-        question: Question,
-    ) -> LogAnswer {
+    pub(crate) async fn answer(self: &Rc<Self>, believed: Option<LeaderEpoch>, question: Question) -> LogAnswer {
         if !self.is_leader() {
             return LogAnswer::Refused(Refusal::code(ErrorCode::NotLeaderOrFollower));
         }
@@ -239,7 +255,7 @@ impl Partition {
             Question::OffsetFor { timestamp: EARLIEST_LOCAL, .. } => self.at(None, Some(self.log.local_start())),
             // Until the metadata topic is read it would seem that less was copied, or nothing: clients ask again.
             Question::OffsetFor { timestamp: LATEST_TIERED | EARLIEST_PENDING_UPLOAD, .. }
-                if self.is_tiered() && !self.tier.borrow().is_complete() =>
+                if self.is_tiered() && !self.is_remote_metadata_loaded() =>
             {
                 LogAnswer::Refused(Refusal::code(ErrorCode::OffsetNotAvailable))
             }
@@ -254,7 +270,7 @@ impl Partition {
             }
             Question::OffsetFor { timestamp, isolation, search } => {
                 let query = if timestamp == LARGEST { TimestampQuery::Max } else { TimestampQuery::At(timestamp) };
-                self.search(shard, query, isolation, &search).await
+                self.search(query, isolation, &search).await
             }
         }
     }
@@ -271,13 +287,7 @@ impl Partition {
         LogAnswer::Offset { timestamp: None, offset: Some(self.seen_below(leader.high_watermark(), isolation)), epoch }
     }
 
-    async fn search(
-        self: &Rc<Self>,
-        shard: &Rc<ReplicaManager>,
-        query: TimestampQuery,
-        isolation: Isolation,
-        search: &TierSearch,
-    ) -> LogAnswer {
+    async fn search(self: &Rc<Self>, query: TimestampQuery, isolation: Isolation, search: &TierSearch) -> LogAnswer {
         if self.log.lacks_older() {
             // The first record may be among those that come back: clients ask again.
             return LogAnswer::Refused(Refusal::code(ErrorCode::OffsetNotAvailable));
@@ -285,14 +295,12 @@ impl Partition {
         // Here first: what leaves this disk meanwhile is found in the store.
         let here = self.log.offset_for_timestamp(query, self.seen_below(self.high_watermark.get(), isolation)).await;
         let older = match (query, &here) {
-            (TimestampQuery::At(timestamp_ms), _) => self.search_tier(shard, query, timestamp_ms, search).await,
+            (TimestampQuery::At(timestamp_ms), _) => self.search_tier(query, timestamp_ms, search).await,
             // Of equal ones the first counts.
-            (TimestampQuery::Max, Ok(Some((largest_ms, _)))) => {
-                self.search_tier(shard, query, *largest_ms, search).await
-            }
+            (TimestampQuery::Max, Ok(Some((largest_ms, _)))) => self.search_tier(query, *largest_ms, search).await,
             // All of it is in the store.
             (TimestampQuery::Max, Ok(None)) if self.log.local_start() == self.log.appended() => {
-                self.search_tier(shard, query, 0, search).await
+                self.search_tier(query, 0, search).await
             }
             // Where the newest record here is not committed yet there is no answer, as in Kafka.
             (TimestampQuery::Max, _) => Ok(None),

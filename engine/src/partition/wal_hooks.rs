@@ -15,7 +15,7 @@ use sakia_replication::IndexedSlice;
 
 use super::Partition;
 use crate::partition::messages::ReadResult;
-use crate::tiered_storage::batches::Wanted;
+use crate::partition::remote_reader::ReadBounds;
 
 /// The future that [`WalWriter::commit_log_start`] returns.
 pub(crate) type LogStartCommit = Pin<Box<dyn Future<Output = Result<(), ErrorCode>>>>;
@@ -52,7 +52,7 @@ pub(crate) trait BackfillReader {
     fn start_backfill(self: Rc<Self>, partition: &Rc<Partition>);
 
     /// Serves a consumer from records that have not been restored yet. Never waits.
-    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, wanted: Wanted) -> ReadResult;
+    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, wanted: ReadBounds) -> ReadResult;
 }
 
 /// Recovers a new leader's log from the remote WAL before the leader accepts writes.
@@ -130,7 +130,7 @@ impl WalHooks {
         }
     }
 
-    pub(crate) fn read_backfill(&self, partition: &Rc<Partition>, row: usize, wanted: Wanted) -> ReadResult {
+    pub(crate) fn read_backfill(&self, partition: &Rc<Partition>, row: usize, wanted: ReadBounds) -> ReadResult {
         match upgrade(&self.backfill) {
             Some(backfill) => backfill.read_backfill(partition, row, wanted),
             None => ReadResult::error(row, ErrorCode::NotLeaderOrFollower),

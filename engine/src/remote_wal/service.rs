@@ -25,10 +25,11 @@ use super::tiered_view::TieredView;
 use super::unclean_recovery;
 use crate::partition::Partition;
 use crate::partition::messages::ReadResult;
+use crate::partition::remote_reader::ReadBounds;
 use crate::partition::wal_hooks::{BackfillReader, LeaderRecoveryHandler, LogStartCommit, WalWriter};
 use crate::replica_manager::ReplicaManager;
 use crate::replica_manager::messages::ReplicaMessage;
-use crate::tiered_storage::batches::Wanted;
+use crate::tiered_storage::TieredStorage;
 
 /// The remote WAL service of one shard.
 pub struct RemoteWal {
@@ -65,11 +66,12 @@ impl RemoteWal {
     /// Creates the service and connects it to the partitions of `replicas`.
     pub(crate) fn new(
         replicas: Rc<ReplicaManager>,
+        tiered: Option<Rc<TieredStorage>>,
         shards: Arc<[Sender<RemoteWalMessage>]>,
         combiner: Option<Sender<CombinerMessage>>,
     ) -> Rc<Self> {
         let service = Rc::new(Self {
-            tiered: TieredView::new(replicas.clone()),
+            tiered: TieredView::new(tiered),
             slice_reader: SliceReader::new(combiner),
             backfill_permits: Room::new(backfill::MAX_CONCURRENT_BACKFILLS),
             is_expiring_epochs: Cell::default(),
@@ -167,7 +169,7 @@ impl BackfillReader for RemoteWal {
         backfill::start(self, partition.clone());
     }
 
-    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, wanted: Wanted) -> ReadResult {
+    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, wanted: ReadBounds) -> ReadResult {
         backfill::read(&self, partition, row, wanted)
     }
 }

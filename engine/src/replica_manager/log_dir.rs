@@ -67,7 +67,7 @@ impl ReplicaManager {
     pub(crate) async fn open(self: &Rc<Self>, key: PartitionKey) -> Result<Option<Rc<Partition>>, LogError> {
         let topic = self.with_image(|image| image.topic(&key.topic_id).cloned());
         let Some(topic) = topic else { return Ok(None) };
-        if topic.is_tiered() && self.tier.is_none() {
+        if topic.is_tiered() && !self.remote_reader.is_set() {
             // Without the slow store the log would seem to start where this disk begins, and be taken for that by whoever leads later.
             let (file, what) = (self.folder.path.join(&topic.name), NO_TIER.to_owned());
             return Err(LogError::Unreadable { file, what });
@@ -179,7 +179,6 @@ impl ReplicaManager {
     pub(crate) async fn remove(self: &Rc<Self>, key: PartitionKey) -> Result<(), LogError> {
         let Some(partition) = self.partition(&key) else { return Ok(()) };
         info!(topic = partition.topic(), partition = %key.partition, "deleting a partition");
-        self.delete_tiered(&partition);
         self.listeners.notify(|listener| listener.on_partition_removing(&partition));
         self.listeners.notify(|listener| listener.on_resign_leadership(key));
         partition.stop(self);

@@ -30,7 +30,6 @@ use sakia_log::segment::RollSettings;
 use sakia_log::{LogSettings, Older};
 use sakia_metadata::Image;
 use sakia_metadata::image::{BrokerImage, Standing, TopicImage, WalAck};
-use sakia_network::remote_read_throttle::RightOfWay;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, PartitionKey, TopicId};
 use sakia_remote::tier::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
@@ -41,11 +40,11 @@ use crate::cluster::messages::ControlMessage;
 use crate::counters::BrokerCounters;
 use crate::partition::Partition;
 use crate::partition::messages::{LogAnswer, Question, ReadResult, Refusal};
+use crate::partition::remote_reader::RemoteReaderSlot;
 use crate::placement::{Placement, ShardId};
 use crate::remote_wal::combiner::BucketState;
 use crate::replica_manager::messages::ReplicaMessage;
 use crate::replica_manager::outbox::Outbox;
-use crate::tiered_storage::metadata_topic::ShardTier;
 use listener::Listeners;
 
 pub use listener::ReplicaListener;
@@ -80,8 +79,6 @@ pub struct ReplicaManager {
     pub(crate) proposals: isr_proposals::Proposals,
     /// Room for consumers' reads of cold segments.
     pub cold_reads: Rc<Room>,
-    /// Of new records, before answers from the slow store.
-    pub right_of_way: Rc<RightOfWay>,
     /// How partitions reach the remote WAL service.
     pub(crate) wal_hooks: crate::partition::wal_hooks::WalHooks,
     /// Raised when the log folder failed (R6): the process stops.
@@ -92,8 +89,8 @@ pub struct ReplicaManager {
     pub checkpoint: Sender<Reply<()>>,
     /// Whether the bucket can be read, as the combiner finds it.
     pub bucket: BucketState,
-    /// The slow store, if there is one.
-    pub tier: Option<ShardTier>,
+    /// The shard's tiered storage service, if the broker has one.
+    pub(crate) remote_reader: RemoteReaderSlot,
     pub(crate) folder: FolderState,
     pub(crate) image: RefCell<Image>,
     pub(crate) metadata_index: Cell<Option<MetadataIndex>>,

@@ -36,9 +36,7 @@ impl ReplicaManager {
 
     /// Records that the shard is handling produce or replication traffic, which takes priority over tiered reads.
     pub(crate) fn note_write_traffic(&self) {
-        if self.tier.is_some() {
-            self.right_of_way.claim(now());
-        }
+        self.remote_reader.on_live_traffic();
     }
 
     /// Handles a request without waiting.
@@ -50,10 +48,10 @@ impl ReplicaManager {
             ReplicaMessage::Produce(order) => self.produce(order),
             ReplicaMessage::Fetch(order) => self.fetch(order),
             ReplicaMessage::Ask { key, current_leader_epoch, question, reply } => {
-                let (partition, shard) = (self.partition(&key), self.clone());
+                let partition = self.partition(&key);
                 spawn(Class::Foreground, async move {
                     let answer = match partition {
-                        Some(partition) => partition.answer(&shard, current_leader_epoch, question).await,
+                        Some(partition) => partition.answer(current_leader_epoch, question).await,
                         None => LogAnswer::Refused(Refusal::code(ErrorCode::NotLeaderOrFollower)),
                     };
                     let _ = reply.send(answer);

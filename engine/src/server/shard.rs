@@ -24,6 +24,7 @@ use crate::api::{ApiContext, BrokerApi};
 use crate::coordinators::CoordinatorRuntime;
 use crate::counters::BrokerCounters;
 use crate::partition::read::COLD_READS_MAX;
+use crate::partition::remote_reader::RemoteReaderSlot;
 use crate::partition::wal_hooks::WalHooks;
 use crate::placement::{MESSAGES_PER_TURN, Placement, ShardId};
 use crate::remote_wal::RemoteWal;
@@ -35,8 +36,7 @@ use crate::replica_manager::messages::ShardCheckpoint;
 use crate::replica_manager::outbox::Outbox;
 use crate::replica_manager::producer_order::InTurn;
 use crate::replica_manager::{FolderState, Lending, ReplicaManager};
-use crate::tiered_storage::SharedTier;
-use crate::tiered_storage::metadata_topic::ShardTier;
+use crate::tiered_storage::{SharedTier, TieredStorage};
 
 /// What a shard starts with.
 pub(super) struct ShardStart {
@@ -74,6 +74,7 @@ pub(super) struct ShardStart {
 struct Shard {
     replicas: Rc<ReplicaManager>,
     remote_wal: Rc<RemoteWal>,
+    tiered: Option<Rc<TieredStorage>>,
     fetchers: Rc<ReplicaFetcherManager>,
     coordinators: Rc<CoordinatorRuntime>,
 }
@@ -83,15 +84,20 @@ impl Shard {
     fn new(start: &ShardStart) -> Self {
         let mailboxes = &start.mailboxes;
         let replicas = new_replica_manager(start);
-        let remote_wal =
-            RemoteWal::new(replicas.clone(), mailboxes.to_shards(ShardMessage::RemoteWal), mailboxes.combiner.clone());
+        let tiered = start.tier.as_ref().map(|shared| TieredStorage::new(replicas.clone(), shared));
+        let remote_wal = RemoteWal::new(
+            replicas.clone(),
+            tiered.clone(),
+            mailboxes.to_shards(ShardMessage::RemoteWal),
+            mailboxes.combiner.clone(),
+        );
         let fetchers =
             Rc::new(ReplicaFetcherManager::new(replicas.clone(), mailboxes.to_combiner(CombinerMessage::Get)));
         replicas.add_listener(&fetchers);
         let coordinators =
             Rc::new(CoordinatorRuntime::new(replicas.clone(), mailboxes.to_shards(ShardMessage::Coordinator)));
         replicas.add_listener(&coordinators);
-        Self { replicas, remote_wal, fetchers, coordinators }
+        Self { replicas, remote_wal, tiered, fetchers, coordinators }
     }
 
     /// Spawns the tasks that run for as long as the shard does.
@@ -105,9 +111,9 @@ impl Shard {
         spawn(Class::Background, replicas.clone().look_after_replicas()).detach();
         spawn(Class::Background, replicas.clone().look_after_logs()).detach();
         spawn(Class::Background, replicas.clone().show(self.coordinators.clone())).detach();
-        spawn(Class::Background, replicas.clone().follow_tier()).detach();
-        spawn(Class::Background, replicas.clone().look_after_tier()).detach();
-        spawn(Class::Background, replicas.clone().sweep_tier()).detach();
+        if let Some(tiered) = &self.tiered {
+            tiered.start();
+        }
     }
 
     /// Passes a message to its service without waiting. Returns `Some` if the message stops the shard.
@@ -147,14 +153,13 @@ fn new_replica_manager(start: &ShardStart) -> Rc<ReplicaManager> {
         lending: Lending::default(),
         in_turn: InTurn::default(),
         cold_reads: Room::new(COLD_READS_MAX),
-        right_of_way: Rc::default(),
         wal_hooks: WalHooks::default(),
         proposals: crate::replica_manager::isr_proposals::Proposals::default(),
         failure: start.failure.clone(),
         knows_cluster: Signal::new(),
         bucket: start.bucket.clone(),
         checkpoint: start.checkpoint.clone(),
-        tier: start.tier.as_ref().map(|tier| ShardTier::new(tier, settings, shards)),
+        remote_reader: RemoteReaderSlot::default(),
         folder: start.folder.clone(),
         image: RefCell::new(Image::default()),
         metadata_index: Cell::new(None),
@@ -180,7 +185,7 @@ pub(super) async fn run(start: ShardStart) {
         shard.coordinators.clone(),
         start.mailboxes.control,
         start.counters.clone(),
-        start.tier.is_some(),
+        shard.tiered.as_deref(),
     );
     let settings = &start.settings;
     let config = AcceptorConfig {

@@ -23,9 +23,6 @@ const SHUTTING_DOWN: i64 = 6;
 impl ReplicaManager {
     /// Shows everything, for ever.
     pub(crate) async fn show(self: Rc<Self>, coordinators: Rc<CoordinatorRuntime>) {
-        if self.id.index() == 0 && self.tier.is_some() {
-            self.counters.bill.prices.with(&[&self.settings.tier.prices.source]).set(1);
-        }
         loop {
             self.show_roles();
             self.show_work();
@@ -51,17 +48,6 @@ impl ReplicaManager {
         shown.offline.with(&[&shard]).set(unavailable + number(unopened));
     }
 
-    /// Of all shards: their clients count together.
-    fn show_tier_bill(&self) {
-        let Some(tier) = &self.tier else { return };
-        let (requests, bill) = (tier.store.counters(), &self.counters.bill);
-        #[expect(clippy::cast_precision_loss, reason = "a bill needs no single bytes")]
-        let kept = self.counters.tier.bytes() as f64 * EVERY.as_secs_f64();
-        tier.byte_seconds.set(tier.byte_seconds.get() + kept);
-        bill.show_requests(&requests);
-        bill.show_dollars(&self.settings.tier.prices.tier_bill(&requests, tier.byte_seconds.get()));
-    }
-
     /// Which part of the time since the last look this shard had nothing to do.
     fn show_idle(&self, shard: &str) {
         let (at, idle) = (now(), idle_time());
@@ -73,17 +59,6 @@ impl ReplicaManager {
         }
     }
 
-    /// How busy this shard is with the slow store.
-    fn show_tier_work(&self, shard: &str) {
-        let Some(tier) = &self.tier else { return };
-        let (shown, (put_off, reads_idle)) = (&self.counters.tier_work, tier.reads.load());
-        shown.reads_put_off.with(&[shard]).set(number(put_off));
-        shown.reads_idle.with(&[shard]).set(millionths(reads_idle));
-        shown.copies_idle.with(&[shard]).set(millionths(tier.copies.free()));
-        let at = now().as_duration();
-        [&shown.copy_throttle, &shown.read_throttle].iter().for_each(|throttle| throttle.show(at));
-    }
-
     fn show_work(&self) {
         let partitions = self.partitions.borrow();
         let shard = self.id.index().to_string();
@@ -91,7 +66,6 @@ impl ReplicaManager {
         self.counters.replicas.max_lag.with(&[&shard]).set(lag);
         self.counters.waiting.mailbox.with(&[&shard]).set(number(self.shards[self.id.index()].len()));
         self.show_idle(&shard);
-        self.show_tier_work(&shard);
         if self.id.index() == 0 {
             let state = match self.broker_epoch() {
                 _ if self.stopping.get() || self.handing_over.get() > 0 => SHUTTING_DOWN,
@@ -101,7 +75,6 @@ impl ReplicaManager {
             self.counters.state.set(state);
             let has_failed = self.folder.has_failed.load(Ordering::Relaxed);
             self.counters.replicas.offline_folders.set(i64::from(has_failed));
-            self.show_tier_bill();
         }
         let single = &self.counters.replicas.single;
         if self.settings.partition_series {

@@ -6,18 +6,7 @@ use sakia_log::AtLeastOne;
 use sakia_protocol::batch::{StoredBatch, headers};
 use sakia_protocol::ids::Offset;
 
-/// What is wanted of a part.
-#[derive(Clone, Copy, Debug)]
-pub struct Wanted {
-    /// The first offset, or else the next one that there is.
-    pub from: Offset,
-    /// Batches that reach above it are not given.
-    pub below: Offset,
-    /// Bytes of all batches.
-    pub bytes_max: usize,
-    /// Whether the first is given even if it is larger.
-    pub at_least_one: AtLeastOne,
-}
+use crate::partition::remote_reader::ReadBounds;
 
 /// What a part has of it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -32,7 +21,7 @@ pub enum Found {
 
 /// Picks from the batches of a part, whose checksum was right.
 #[must_use]
-pub fn select(bytes: &[u8], wanted: Wanted) -> Found {
+pub fn select(bytes: &[u8], wanted: ReadBounds) -> Found {
     let mut taken: Option<(Range<usize>, Offset)> = None;
     for StoredBatch { header: batch, position: at, .. } in headers(bytes) {
         let end = at + batch.len;
@@ -75,7 +64,7 @@ mod tests {
     fn whole_batches_are_given_up_to_the_bounds() {
         let (bytes, ends) = part();
         let find = |from, below, bytes_max, at_least_one| {
-            let wanted = Wanted { from: Offset::new(from), below: Offset::new(below), bytes_max, at_least_one };
+            let wanted = ReadBounds { from: Offset::new(from), below: Offset::new(below), bytes_max, at_least_one };
             select(&bytes, wanted)
         };
         let all = |range, next| Found::Batches(range, Offset::new(next));

@@ -1,90 +1,117 @@
-//! Which tiered segments are too old, or too much. Pure.
+//! Deletes remote segments that have expired, were never finished, or belong to a deleted topic.
 //!
-//! Kafka's rules over both tiers: whole segments go, oldest first, by log start, age and size; what was not copied yet counts for the size.
+//! A deletion publishes `DELETE_SEGMENT_STARTED`, deletes the objects, and publishes `DELETE_SEGMENT_FINISHED`.
+//!
+//! Invariant: the new log start offset is checkpointed before any segment below it is deleted.
 
 use std::rc::Rc;
+use std::time::Duration;
 
+use sakia_io::{Backoff, Class, now, sleep, spawn, wall_clock_ms};
 use sakia_log::retention::RetentionSettings;
-use sakia_protocol::ids::Offset;
+use sakia_remote::store::pages::delete_all;
+use sakia_remote::tier::SegmentState;
+use sakia_remote::tier::event::{PartitionState, Subject};
+use tracing::{info, warn};
 
-use super::segment_catalog::Tiered;
+use super::error::TieringError;
+use super::leader_task::LeaderTask;
+use super::partitions::TieredPartition;
+use super::retention::{Extent, start_after};
+use super::{Tiered, TieredStorage, agreed_end};
+use crate::partition::Partition;
 
-/// The log as it stands.
-#[derive(Clone, Copy, Debug)]
-pub struct Extent {
-    /// Its first offset.
-    pub start: Offset,
-    /// Bytes that are not in the store.
-    pub uncopied_bytes: u64,
+/// How long an unfinished copy is left alone, because the previous leader may still finish it.
+const UNFINISHED_COPY_GRACE_PERIOD: Duration = Duration::from_mins(1);
+
+/// The backoff between attempts to delete the objects of a deleted topic.
+const INITIAL_DELETE_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_DELETE_BACKOFF: Duration = Duration::from_mins(10);
+
+/// Applies retention to the local and remote log together, and deletes the remote segments below the new log start
+/// offset. If tiering was disabled for the topic, it deletes all of them.
+pub(super) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), TieringError> {
+    let state = &task.state;
+    let (log, config) = (state.log(), state.partition.settings());
+    let extent = Extent { start: log.start(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };
+    let limits = RetentionSettings { bytes: config.retention_bytes, age: config.retention };
+    let mut start = start_after(&state.readable_segments(), limits, extent, wall_clock_ms());
+    if state.has_scanned_as_leader() && state.is_deleted_below(log.local_start()) {
+        // All remote segments are gone already, for example after `sakia tier repair`.
+        start = start.max(log.local_start());
+    }
+    let start = start.min(state.partition.high_watermark());
+    if start > log.start() {
+        let (topic, partition) = (state.topic(), state.key().partition);
+        info!(topic, %partition, log_start_offset = %start, "deleting remote segments due to retention");
+        state.advance_log_start(start);
+    }
+    // After an unclean election, a segment may hold only records that later leaders do not have.
+    let is_diverged = |remote: &Tiered| log.with_epochs(|epochs| agreed_end(&remote.segment, epochs)).is_none();
+    let is_disabled = !state.partition.is_tiered();
+    let is_expired = |remote: &&Rc<Tiered>| {
+        !is_from_later_epoch(state, remote)
+            && (is_disabled || remote.segment.next <= log.start() || is_diverged(remote))
+    };
+    let expired: Vec<_> = state.catalog.borrow().readable().filter(is_expired).cloned().collect();
+    if !expired.is_empty() && !task.service.replicas.write_checkpoint().await {
+        return Err(TieringError::Checkpoint);
+    }
+    for remote in expired {
+        task.check_leader()?;
+        delete_segment(task, &remote).await?;
+    }
+    Ok(())
 }
 
-/// Where the log starts once what is over its limits is gone. `segments` are those of its lineage, by offset, each with where the log parts
-/// from it.
-#[must_use]
-pub fn start_after(segments: &[(Rc<Tiered>, Offset)], limits: RetentionSettings, log: Extent, now_ms: i64) -> Offset {
-    let age_ms = limits.age.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
-    let mut left = segments.iter().fold(log.uncopied_bytes, |sum, (tiered, _)| sum + u64::from(tiered.segment.length));
-    let mut start = log.start;
-    for (segment, end) in segments.iter().map(|(tiered, end)| (&tiered.segment, *end)) {
-        let bytes = u64::from(segment.length);
-        let below_start = end <= log.start;
-        let too_old = age_ms
-            .is_some_and(|age| segment.max_timestamp_ms >= 0 && now_ms.saturating_sub(segment.max_timestamp_ms) > age);
-        let too_much = limits.bytes.is_some_and(|bytes_max| left - bytes >= bytes_max);
-        if !(below_start || too_old || too_much) {
-            break;
-        }
-        left -= bytes;
-        start = start.max(end);
+/// Cleans up after copies and deletions that failed on this broker or that an earlier leader did not finish.
+pub(super) async fn delete_unfinished_segments(task: &LeaderTask) -> Result<(), TieringError> {
+    let started_before = now().as_duration().saturating_sub(UNFINISHED_COPY_GRACE_PERIOD);
+    let unfinished: Vec<Rc<Tiered>> = task.state.catalog.borrow().left_over(started_before).collect();
+    for remote in unfinished.into_iter().filter(|remote| !is_from_later_epoch(&task.state, remote)) {
+        task.check_leader()?;
+        delete_segment(task, &remote).await?;
     }
-    start
+    Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
+/// Whether the segment has records of a later leader epoch, which means that this broker is a stale leader.
+fn is_from_later_epoch(state: &TieredPartition, remote: &Tiered) -> bool {
+    remote.segment.epochs.last().map(|(epoch, _)| *epoch) > state.leader_epoch()
+}
 
-    use sakia_protocol::ids::{BrokerId, LeaderEpoch, Uuid};
-    use sakia_remote::tier::TierSegment;
+async fn delete_segment(task: &LeaderTask, remote: &Tiered) -> Result<(), TieringError> {
+    let metrics = task.state.partition.counters();
+    metrics.tier_deletes.increment();
+    delete_segment_objects(task, remote).await.inspect_err(|_| metrics.tier_delete_errors.increment())
+}
 
-    use super::*;
-
-    /// Three segments of 100 bytes and ten records, one second apart.
-    fn start(bytes: Option<u64>, age_ms: Option<u64>, log_start: i64, now_ms: i64) -> i64 {
-        let segments: Vec<(Rc<Tiered>, Offset)> = (0..3)
-            .map(|number| {
-                let segment = TierSegment {
-                    id: Uuid::ZERO,
-                    base: Offset::new(number * 10),
-                    next: Offset::new(number * 10 + 10),
-                    epochs: vec![(LeaderEpoch::new(0), Offset::ZERO)],
-                    max_timestamp_ms: (number + 1) * 1000,
-                    length: 100,
-                    broker: BrokerId::new(1),
-                };
-                let end = segment.next;
-                (Rc::new(Tiered { segment, contents_length: 1 }), end)
-            })
-            .collect();
-        let limits = RetentionSettings { bytes, age: age_ms.map(Duration::from_millis) };
-        let log = Extent { start: Offset::new(log_start), uncopied_bytes: 50 };
-        start_after(&segments, limits, log, now_ms).get()
+async fn delete_segment_objects(task: &LeaderTask, remote: &Tiered) -> Result<(), TieringError> {
+    let id = remote.segment.id;
+    if !task.state.catalog.borrow().is_being_deleted(id) {
+        task.publish_state(id, SegmentState::DeleteStarted, None).await?;
     }
+    let prefix = task.service.key_space().segment_prefix(&task.state.key(), &remote.segment);
+    delete_all(&*task.service.store, &prefix).await?;
+    task.publish_state(id, SegmentState::DeleteFinished, None).await
+}
 
-    #[test]
-    fn at_least_the_bytes_asked_for_stay_over_both_tiers() {
-        let cases = [(350, 0), (251, 0), (250, 10), (151, 10), (150, 20), (50, 30), (0, 30)];
-        for (bytes, expected) in cases {
-            assert_eq!(start(Some(bytes), None, 0, 0), expected, "{bytes}");
+/// Deletes all remote objects of a partition whose topic was deleted. The task retries until it succeeds.
+pub(super) fn spawn_partition_deletion(service: &TieredStorage, partition: &Partition) {
+    let (store, metadata_topic) = (service.store.clone(), service.metadata_topic.clone());
+    let prefix = service.key_space().partition_prefix(&partition.key());
+    let subject = Subject { key: partition.key(), topic: partition.topic().to_owned() };
+    spawn(Class::Background, async move {
+        for state in [PartitionState::DeleteMarked, PartitionState::DeleteStarted] {
+            metadata_topic.publish_partition_deletion(&subject, state).await;
         }
-    }
-
-    #[test]
-    fn old_segments_go_and_the_start_never_goes_back() {
-        for (now, expected) in [(1500, 0), (1501, 10), (3501, 30)] {
-            assert_eq!(start(None, Some(500), 0, now), expected, "{now}");
+        let mut backoff = Backoff::new(INITIAL_DELETE_BACKOFF, MAX_DELETE_BACKOFF);
+        while let Err(error) = delete_all(&*store, &prefix).await {
+            warn!(topic = subject.topic, %error, "failed to delete remote segments of a deleted topic; will retry");
+            sleep(backoff.next_delay()).await;
         }
-        assert_eq!(start(None, None, 25, 0), 25, "deleted records do not end a segment");
-        assert_eq!(start(Some(1000), None, 25, 0), 25);
-    }
+        info!(topic = subject.topic, prefix, "deleted remote segments of a deleted topic");
+        metadata_topic.publish_partition_deletion(&subject, PartitionState::DeleteFinished).await;
+    })
+    .detach();
 }

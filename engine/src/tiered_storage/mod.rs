@@ -1,36 +1,44 @@
-//! Tiered storage (KIP-405): closed segments in a slow store, known to every broker by `__remote_log_metadata`.
+//! Tiered storage (KIP-405): closed log segments in an object store, tracked in `__remote_log_metadata`.
 //!
-//! Path of a segment: closed at its leader → parts and contents in the store (`sakia_remote::tier`) → events → [`index`] at every replica →
-//! it may leave the disks → [`expiry`] ends it. Path of a read: below the local start → [`index`] says which segment → [`reads`] has its
-//! parts in memory, or gets them → [`batches`] picks what was asked for. Which parts a segment has is known from [`files`] after a restart.
-//! What partitions do with this is in `shard/partition/tiering` (copy, delete) and `shard/partition/tier` (read); who tells and reads the
-//! metadata topic is `shard/tier`.
+//! Each shard runs one [`TieredStorage`] service. Partitions reach it only through `partition::RemoteReader`.
 //!
-//! Invariant: a record leaves the disks only once every replica that asks can find it in the store.
+//! - **Upload.** The leader's `copier` uploads a closed segment as several part objects and one index object
+//!   (`Contents`), and publishes events to the `metadata_topic`. Every replica applies the events to its
+//!   `segment_catalog`, and may then delete its local segment.
+//! - **Deletion.** The leader's `expiration` deletes remote segments by retention, and `orphan_cleanup` deletes objects
+//!   that no metadata refers to.
+//! - **Reads.** The `reader` finds the segment in the catalog and gets its parts from the `read_cache`, which downloads
+//!   them on a miss. The `index_cache` keeps segment indexes on disk across restarts.
+//!
+//! Invariant: a record is deleted from the local log only after every replica can find it in tiered storage.
+//! See docs/design/tiered-storage.md.
 
-pub mod batches;
-pub mod copier;
-pub mod expiration;
-pub mod index_cache;
-pub mod limits;
-pub mod lru;
-pub mod metadata_topic;
+pub(crate) mod batches;
+mod copier;
+mod error;
+mod expiration;
+mod index_cache;
+mod leader_task;
+mod lru;
+mod metadata_topic;
 pub mod metrics;
-pub mod orphan_cleanup;
-pub mod prefetch;
-pub mod quota;
-pub mod read_cache;
-pub mod reader;
-pub mod retry;
-pub mod segment_catalog;
+mod orphan_cleanup;
+mod partitions;
+mod prefetch;
+mod quota;
+mod read_cache;
+mod reader;
+mod retention;
+mod retry;
+mod segment_catalog;
+mod service;
 mod store;
 pub mod task_metrics;
-pub mod transactions;
 
-pub use index_cache::ContentsFiles;
+pub use prefetch::PREFETCH_PARTS;
 pub use quota::Quota;
-pub use read_cache::{Got, TierReads};
 pub use retry::patiently;
-pub use segment_catalog::{TierIndex, Tiered};
+pub use segment_catalog::{Taken, TierIndex, Tiered, agreed_end};
+pub use service::TieredStorage;
 pub(crate) use store::SharedTier;
 pub use store::TierStore;

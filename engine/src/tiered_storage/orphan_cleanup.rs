@@ -1,60 +1,116 @@
-//! Segments of deleted topics that nobody deleted, since whoever led them was gone.
+//! Deletes objects that no metadata refers to.
 //!
-//! Path: one broker of the cluster lists the slow store, topic by topic: one request for each that exists.
-//! Invariant: what nothing but the store may hold stays for as long as folders do that the cluster has forgotten: a controller may have been
-//! restored from an old copy, and a person may want to see what was lost.
+//! Each leader scans its partition for objects of unknown segments, which appear when an upload completes after its
+//! segment was deleted. One broker of the cluster scans for topics that were deleted while their leaders were down.
+//!
+//! Invariant: an orphaned object is kept for [`ORPHAN_RETENTION`]. It may be the only copy of its records if the
+//! metadata topic lost data or the controller was restored from a backup, and an operator needs time to recover it.
 
 use std::rc::Rc;
+use std::time::Duration;
 
-use sakia_io::sleep;
-use sakia_remote::store::pages::{delete_all, is_older};
-use sakia_remote::{ObjectKey, StoreError};
-use tracing::{debug, warn};
+use sakia_io::{now, sleep};
+use sakia_remote::store::ListedObject;
+use sakia_remote::store::pages::{Pages, clock_ms, delete_all, is_older};
+use sakia_remote::{ObjectKey, ObjectStore, StoreError};
+use tracing::{debug, info, warn};
 
-use super::metadata_topic::ShardTier;
-use crate::replica_manager::ReplicaManager;
-use crate::tiered_storage::limits::TIER_SWEEP_EVERY;
+use super::TieredStorage;
+use super::error::TieringError;
+use super::leader_task::LeaderTask;
 
-impl ReplicaManager {
-    /// Looks for topics that are gone, for ever.
-    pub(crate) async fn sweep_tier(self: Rc<Self>) {
-        let Some(tier) = self.tier.as_ref().filter(|_| self.id.index() == 0) else { return };
-        self.wait_for_cluster().await;
-        loop {
-            sleep(self.settings.tier.interval * 4).await;
-            // The image is known, and this broker is the first of those that serve.
-            let sweeps = self.with_image(|image| image.active_brokers().min() == Some(self.settings.node_id));
-            if !sweeps {
-                continue;
-            }
-            match self.delete_gone_topics(tier).await {
-                Ok(()) => sleep(TIER_SWEEP_EVERY).await,
-                Err(why) => debug!("the slow store could not be looked through, trying again: {why}"),
-            }
+/// The minimum age of an orphaned object before it is deleted. Stray log directories are kept for as long.
+const ORPHAN_RETENTION: Duration = Duration::from_hours(7 * 24);
+
+/// The interval between scans, which is long because listings cost money. The first scan runs soon after an election.
+const SCAN_INTERVAL: Duration = Duration::from_hours(24);
+
+/// Deletes the partition's old objects that belong to no known segment, if a scan is due.
+pub(super) async fn delete_orphaned_objects(task: &LeaderTask) -> Result<(), TieringError> {
+    let LeaderTask { service, state, generation } = task;
+    if state.last_orphan_scan.get().is_some_and(|(scanned, at)| scanned == *generation && now() - at < SCAN_INTERVAL) {
+        return Ok(());
+    }
+    let (key, topic, space) = (state.key(), state.topic(), service.key_space());
+    let (log_start, local_start) = (state.log().start(), state.log().local_start());
+    let is_known = |offset| state.segment_at(offset).is_some();
+    if log_start < local_start && !(is_known(log_start) && local_start.previous().is_some_and(is_known)) {
+        warn!(
+            topic, partition = %key.partition, log_start_offset = %log_start, local_log_start_offset = %local_start,
+            "no remote segment metadata for tiered offsets; skipping remote cleanup. Check __remote_log_metadata for \
+             data loss"
+        );
+        state.last_orphan_scan.set(Some((*generation, now())));
+        return Ok(());
+    }
+    let prefix = space.partition_prefix(&key);
+    let mut pages = Pages::new(&*service.store, &prefix);
+    let is_orphan =
+        |object: &ListedObject| space.segment_of(&key, &object.key).is_some_and(|id| !state.catalog.borrow().knows(id));
+    while let Some(mut page) = pages.next().await? {
+        task.check_leader()?;
+        if !page.iter().any(is_orphan) {
+            continue;
+        }
+        let cutoff_ms = orphan_cutoff_ms(&*service.store, &prefix).await?;
+        task.check_leader()?;
+        page.retain(|object| object.modified_ms < cutoff_ms && is_orphan(object));
+        let orphans: Vec<ObjectKey> = page.into_iter().map(|object| object.key).collect();
+        if !orphans.is_empty() {
+            info!(topic, objects = orphans.len(), "deleting orphaned objects from tiered storage");
+            service.store.delete(orphans).await?;
         }
     }
+    state.last_orphan_scan.set(Some((*generation, now())));
+    Ok(())
+}
 
-    async fn delete_gone_topics(&self, tier: &ShardTier) -> Result<(), StoreError> {
-        let space = tier.reads.space();
-        let mut after: Option<ObjectKey> = None;
-        loop {
-            let page = tier.store.list(space.root(), after.as_ref()).await?;
-            let Some(first) = page.objects.first() else { return Ok(()) };
-            let Some(topic_id) = space.topic_of(&first.key) else {
-                // Somebody else's: its whole folder is stepped over.
-                let name = first.key.as_str();
-                let folder = name[space.root().len()..].find('/').map(|end| &name[..space.root().len() + end]);
-                after = Some(folder.map_or_else(|| first.key.clone(), |folder| ObjectKey::past(&format!("{folder}/"))));
-                continue;
-            };
-            let prefix = space.topic_prefix(topic_id);
-            if self.with_image(|image| image.topic(&topic_id).is_none())
-                && is_older(&*tier.store, &prefix, tier.forgotten_ms(&prefix).await?).await?
-            {
-                warn!(topic = %topic_id, "segments of a topic that nobody has known for a week are deleted from the slow store");
-                delete_all(&*tier.store, &prefix).await?;
-            }
-            after = Some(ObjectKey::past(&prefix));
+/// Periodically deletes the objects of unknown topics, while this broker is the active broker with the lowest ID.
+pub(super) async fn run_topic_cleanup_loop(service: Rc<TieredStorage>) {
+    let replicas = &service.replicas;
+    replicas.wait_for_cluster().await;
+    loop {
+        sleep(replicas.settings.tier.interval * 4).await;
+        if !replicas.with_image(|image| image.active_brokers().min() == Some(replicas.settings.node_id)) {
+            continue;
+        }
+        match delete_unknown_topics(&service).await {
+            Ok(()) => sleep(SCAN_INTERVAL).await,
+            Err(error) => debug!(%error, "failed to scan tiered storage for deleted topics; will retry"),
         }
     }
+}
+
+/// Lists the store with one request per topic, and deletes the topics that the metadata image does not contain.
+async fn delete_unknown_topics(service: &TieredStorage) -> Result<(), StoreError> {
+    let (store, space) = (&*service.store, service.key_space());
+    let mut after: Option<ObjectKey> = None;
+    loop {
+        let page = store.list(space.root(), after.as_ref()).await?;
+        let Some(first) = page.objects.first() else { return Ok(()) };
+        let Some(topic_id) = space.topic_of(&first.key) else {
+            // Sakia did not write this object, so the scan skips its whole directory.
+            let name = first.key.as_str();
+            let dir = name[space.root().len()..].find('/').map(|end| &name[..space.root().len() + end]);
+            after = Some(dir.map_or_else(|| first.key.clone(), |dir| ObjectKey::past(&format!("{dir}/"))));
+            continue;
+        };
+        let prefix = space.topic_prefix(topic_id);
+        if service.replicas.with_image(|image| image.topic(&topic_id).is_none())
+            && is_older(store, &prefix, orphan_cutoff_ms(store, &prefix).await?).await?
+        {
+            warn!(topic = %topic_id, "deleting remote segments of an unknown topic that are older than 7 days");
+            delete_all(store, &prefix).await?;
+        }
+        after = Some(ObjectKey::past(&prefix));
+    }
+}
+
+/// Returns the modification time before which an orphaned object may be deleted.
+///
+/// The time comes from the store, because a broker clock that is a week ahead would defeat [`ORPHAN_RETENTION`]. Reading
+/// it writes a temporary object under `prefix`, which no other task may be scanning.
+async fn orphan_cutoff_ms(store: &dyn ObjectStore, prefix: &str) -> Result<i64, StoreError> {
+    let now_ms = clock_ms(store, ObjectKey::new(&format!("{prefix}now"))).await?;
+    Ok(now_ms - i64::try_from(ORPHAN_RETENTION.as_millis()).expect("a week in milliseconds fits in i64"))
 }

@@ -1,53 +1,48 @@
-//! What a reader of the slow store will ask for next, begun before it asks.
+//! Prefetches the parts that a sequential reader will need next.
 //!
-//! Path: somebody reads one part after another (`tier`) → those behind it, of this segment and of the next ones, are on their way
-//! (`crate::tiered_storage::read_cache`).
-//! Always: at the end of a segment as many are under way as in its middle, else each segment would cost round trips that nothing hides.
-//! Who reads here and there pays for what it asked for alone.
+//! Prefetching continues across segment boundaries, so that a new segment does not add round trips. A reader that seeks
+//! randomly triggers no prefetch and is charged only for the parts that it reads.
 
 use sakia_protocol::ids::Offset;
 use sakia_remote::tier::Contents;
 
-use crate::partition::Partition;
-use crate::tiered_storage::Tiered;
-use crate::tiered_storage::limits::TIER_PARTS_AHEAD;
-use crate::tiered_storage::metadata_topic::ShardTier;
-use crate::tiered_storage::read_cache::{PartPlace, Payer};
+use super::Tiered;
+use super::read_cache::PartPlace;
+use super::reader::SegmentReader;
 
-impl Partition {
-    /// Begins to read what lies behind a part, if what lies before it was read, too. The log goes on at `next` in other segments.
-    pub(crate) fn read_tier_ahead(&self, tier: &ShardTier, payer: &Payer, place: PartPlace<'_>, next: Offset) {
-        if !self.is_read_on(tier, place) {
-            return;
+/// The number of parts that are downloaded ahead of a sequential reader. Four hide the latency of an object store.
+pub const PREFETCH_PARTS: usize = 4;
+
+/// Starts to download the parts after `current` if the read is sequential. The next segment starts at `next_offset`.
+pub(super) fn prefetch(reader: &SegmentReader<'_>, current: PartPlace<'_>, mut next_offset: Offset) {
+    if !is_sequential(reader, current) {
+        return;
+    }
+    let SegmentReader { cache, state, attribution } = reader;
+    let prefetch_segment = |tiered: &Tiered, contents: &Contents, first: usize, parts_ahead: usize| {
+        let numbers = first..contents.parts.len();
+        for number in numbers.clone().take(PREFETCH_PARTS.saturating_sub(parts_ahead)) {
+            cache.begin_part(PartPlace { key: current.key, tiered, contents, number }, attribution);
         }
-        let begin = |tiered: &Tiered, contents: &Contents, first: usize, ahead: usize| {
-            let numbers = first..contents.parts.len();
-            for number in numbers.clone().take(TIER_PARTS_AHEAD.saturating_sub(ahead)) {
-                tier.reads.begin_part(PartPlace { key: &self.key, tiered, contents, number }, payer);
-            }
-            ahead + numbers.len()
+        parts_ahead + numbers.len()
+    };
+    let mut parts_ahead = prefetch_segment(current.tiered, current.contents, current.number + 1, 0);
+    // A segment's parts cannot be requested without its index, so indexes are prefetched twice as far ahead.
+    while parts_ahead < 2 * PREFETCH_PARTS && next_offset < state.log().local_start() {
+        let Some((remote, end)) = state.segment_at(next_offset) else { return };
+        parts_ahead = match cache.begin_contents(current.key, &remote, attribution) {
+            Some(contents) => prefetch_segment(&remote, &contents, 0, parts_ahead),
+            None => parts_ahead + 1,
         };
-        let mut ahead = begin(place.tiered, place.contents, place.number + 1, 0);
-        let mut next = next;
-        // Which parts a segment has must be known before they can be asked for: so it is asked for twice as early.
-        while ahead < 2 * TIER_PARTS_AHEAD && next < self.log.local_start() {
-            let found = self.log.with_epochs(|epochs| self.tier.borrow().at(next, epochs));
-            let Some((tiered, end)) = found else { return };
-            ahead = match tier.reads.begin_contents(&self.key, &tiered, payer) {
-                Some(contents) => begin(&tiered, &contents, 0, ahead),
-                None => ahead + 1,
-            };
-            next = end;
-        }
+        next_offset = end;
     }
+}
 
-    /// Whether the part before this one is in memory; before the first of a segment, anything of the one before that.
-    fn is_read_on(&self, tier: &ShardTier, PartPlace { tiered, number, .. }: PartPlace<'_>) -> bool {
-        if number > 0 {
-            return tier.reads.holds_part(tiered, number - 1);
-        }
-        let Some(last) = tiered.segment.base.previous() else { return false };
-        let before = self.log.with_epochs(|epochs| self.tier.borrow().at(last, epochs));
-        before.is_some_and(|(before, _)| tier.reads.holds_contents(&before))
+/// Whether the preceding part is cached or, for the first part of a segment, the index of the preceding segment.
+fn is_sequential(reader: &SegmentReader<'_>, PartPlace { tiered, number, .. }: PartPlace<'_>) -> bool {
+    if number > 0 {
+        return reader.cache.holds_part(tiered, number - 1);
     }
+    let previous = tiered.segment.base.previous().and_then(|offset| reader.state.segment_at(offset));
+    previous.is_some_and(|(previous, _)| reader.cache.holds_contents(&previous))
 }

@@ -21,13 +21,24 @@ use sakia_remote::{ObjectKey, ObjectStore, StoreError};
 use tracing::warn;
 
 use super::index_cache::ContentsFiles;
-use super::limits::{TIER_BEGUN_KEPT, TIER_STALLED_MAX, TIER_UNREAD_KEPT};
 use super::patiently;
 use super::quota::Quota;
 use super::segment_catalog::Tiered;
 use crate::counters::TierReadCounters;
 use crate::tiered_storage::lru::Recency;
 use crate::tiered_storage::metrics::ClientCosts;
+
+/// How long a downloaded object that nobody has read yet is protected from eviction, and how long a queued download
+/// keeps its place without being requested again.
+const TIER_UNREAD_KEPT: Duration = Duration::from_secs(10);
+
+/// How long a partly read part is protected from eviction for the consumer's next fetch. A longer time would delay
+/// consumers that seek randomly.
+const TIER_BEGUN_KEPT: Duration = Duration::from_secs(2);
+
+/// The maximum number of downloads that wait for cache space or quota on one shard. A fetch that finds the queue full
+/// requests its object again after it times out.
+const TIER_STALLED_MAX: usize = 1024;
 
 /// How long a piece that the store does not have, or does not give, is not asked for again.
 const FAILED_KEPT: Duration = Duration::from_secs(10);

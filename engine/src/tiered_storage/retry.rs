@@ -9,7 +9,8 @@ use sakia_io::{now, random_u64, sleep};
 use sakia_remote::StoreError;
 use sakia_remote::store::retry::{Decision, Retries, RetryPolicy};
 
-use super::limits::TIER_PATIENCE;
+/// How long a request is retried.
+const TIER_PATIENCE: Duration = Duration::from_secs(30);
 
 /// No attempt uses up more than one in so many parts of the patience.
 const ATTEMPTS_MIN: u32 = 3;

@@ -32,8 +32,7 @@ pub(crate) fn are_deletable(replicas: &ReplicaManager, slices: &StoredSlices) ->
             Some(_) if is_planted(Planted::NeededDeleted) => true,
             // A read replica cannot decide, because its log may start later than the leader's.
             Some(is_replica) => {
-                is_replica
-                    && replicas.partition(key).is_some_and(|partition| partition.wal_retained_from(replicas) >= *end)
+                is_replica && replicas.partition(key).is_some_and(|partition| partition.wal_retained_from() >= *end)
             }
         }
     })

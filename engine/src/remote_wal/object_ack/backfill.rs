@@ -22,10 +22,11 @@ use tracing::{debug, info, warn};
 
 use crate::partition::Partition;
 use crate::partition::messages::ReadResult;
+use crate::partition::remote_reader::ReadBounds;
 use crate::remote_wal::messages::{CombinerMessage, HistoryOrder, HistoryPart, Missing};
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
 use crate::remote_wal::slice_reader::{READ_AHEAD_SLICES, WalRecoveryError};
-use crate::tiered_storage::batches::{Found, Wanted, select};
+use crate::tiered_storage::batches::{Found, select};
 
 /// See `OLDER_RETRY`.
 const OLDER_RETRY_MAX: Duration = Duration::from_mins(5);
@@ -216,7 +217,7 @@ pub(in crate::remote_wal) fn read(
     wal: &Rc<RemoteWal>,
     partition: &Rc<Partition>,
     row: usize,
-    mut wanted: Wanted,
+    mut wanted: ReadBounds,
 ) -> ReadResult {
     let mut result = partition.empty_row(row);
     let state = wal.state(&partition.key());

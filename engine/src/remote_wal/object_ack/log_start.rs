@@ -33,7 +33,7 @@ pub(in crate::remote_wal) async fn commit(wal: Rc<RemoteWal>, partition: Rc<Part
     while wal.is_epoch_pending(&key) {
         sleep(PENDING_EPOCH_POLL_INTERVAL).await;
     }
-    let (log_start, retained_from) = (partition.log().start(), partition.wal_retained_from(&wal.replicas));
+    let (log_start, retained_from) = (partition.log().start(), partition.wal_retained_from());
     let record = wal.replicas.with_image(|image| image.partition(&key).cloned());
     let record = record.filter(|record| partition.leads_in(record.leader_epoch));
     let record = record.ok_or(ErrorCode::NotLeaderOrFollower)?;
@@ -75,7 +75,7 @@ pub(in crate::remote_wal) fn expire_epochs(wal: Rc<RemoteWal>) {
 
 /// Returns whether this broker leads the partition and no longer needs its oldest WAL epoch.
 fn can_expire_epoch(wal: &RemoteWal, partition: &Partition) -> bool {
-    let retained_from = partition.wal_retained_from(&wal.replicas);
+    let retained_from = partition.wal_retained_from();
     partition.is_leader()
         && wal.replicas.with_image(|image| {
             image.partition(&partition.key()).is_some_and(|record| has_expired_epoch(record, retained_from))

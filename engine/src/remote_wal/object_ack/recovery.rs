@@ -29,10 +29,10 @@ use super::backfill::runs_below;
 use crate::cluster::messages::{ControlMessage, RunPlace};
 use crate::partition::Partition;
 use crate::partition::follower::Cut;
+use crate::partition::remote_reader::RemoteAuxState;
 use crate::remote_wal::messages::{CombinerMessage, HistoryOrder, HistoryPart, Missing};
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
 use crate::remote_wal::slice_reader::{LostSlice, WalRecoveryError};
-use crate::tiered_storage::reader::Beginning;
 
 /// How often a leader that opens its run looks whether it still leads.
 const OPENING_LOOK: Duration = Duration::from_millis(10);
@@ -201,7 +201,7 @@ impl EpochOpener<'_> {
             first_object: place.first_object,
             start,
             log_start: log.start(),
-            elsewhere: self.partition.wal_retained_from(&self.wal.replicas),
+            elsewhere: self.partition.wal_retained_from(),
         };
         match request_epoch(self.wal, place, run).await {
             ErrorCode::None => {}
@@ -415,10 +415,10 @@ impl EpochOpener<'_> {
         if !self.partition.is_tiered() {
             return Ok(None);
         }
-        let found = self.of_store(|| match self.wal.tiered.initial_state(self.partition, start, at) {
-            Beginning::Nothing => Some(None),
-            Beginning::Found(anew) => Some(Some(anew)),
-            Beginning::Awaited => None,
+        let found = self.of_store(|| match self.partition.begin_behind_tier(start, at) {
+            RemoteAuxState::NotTiered => Some(None),
+            RemoteAuxState::Ready(anew) => Some(Some(anew)),
+            RemoteAuxState::Pending => None,
         });
         match found.await? {
             Some(found) => Ok(found),
@@ -457,7 +457,7 @@ impl EpochOpener<'_> {
         }
         if log.latest_epoch() >= self.record.runs.first().map(|run| run.leader_epoch) {
             // Whoever has a record of the first of these leaderships followed it, and agrees with it below: the store may be away.
-            let is_known = self.of_store(|| self.wal.tiered.is_metadata_complete(self.partition).then_some(()));
+            let is_known = self.of_store(|| self.partition.is_remote_metadata_loaded().then_some(()));
             is_known.await?.ok_or(WalRecoveryError::RemoteMetadataIncomplete)?;
             return Ok(if self.wal.tiered.is_deleted_below(self.partition, below) {
                 Older::Deleted

@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use sakia_engine::tiered_storage::limits::TIER_PARTS_AHEAD;
-use sakia_engine::tiered_storage::{TierIndex, Tiered, patiently};
+use sakia_engine::tiered_storage::{PREFETCH_PARTS, TierIndex, Tiered, patiently};
 use sakia_io::{Class, Task, spawn, wall_clock_ms};
 use sakia_protocol::ids::{PartitionKey, Uuid};
 use sakia_remote::store::ListedObject;
@@ -280,7 +279,7 @@ impl Look {
             let name = self.space.contents(&known.key, &tiered.segment);
             let bytes = read(&*self.store, &name, tiered.contents_length).await?;
             let Some(contents) = bytes.as_ref().and_then(Contents::decode) else { continue };
-            for some in self.parts(&known.key, tiered, contents).chunks(TIER_PARTS_AHEAD) {
+            for some in self.parts(&known.key, tiered, contents).chunks(PREFETCH_PARTS) {
                 let begin = |(name, part): &(ObjectKey, Part)| {
                     spawn(Class::Background, is_right(self.store.clone(), name.clone(), *part))
                 };

@@ -1,0 +1,259 @@
+//! The partition's interface to tiered storage (KIP-405).
+//!
+//! A partition knows nothing about remote segments. It calls a [`RemoteReader`] to read offsets below its local log
+//! start offset, and to learn which of its records have been copied.
+//!
+//! Invariant: a local segment or a WAL object is deleted only if its remote copy is certain. While the remote segment
+//! metadata is not loaded, nothing counts as copied.
+
+use std::cell::OnceCell;
+use std::pin::Pin;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_config::TopicSettings;
+use sakia_log::{Anew, AtLeastOne, TimestampQuery};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_response::AbortedTransaction;
+use sakia_protocol::ids::Offset;
+
+use super::Partition;
+use super::messages::TierSearch;
+
+/// The offset range and the size limit of a read.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadBounds {
+    /// The first offset to read. If it lies in a gap, the read starts at the next record.
+    pub from: Offset,
+    /// The exclusive upper bound. A batch that extends beyond it is not returned.
+    pub below: Offset,
+    /// The maximum total size of the returned batches.
+    pub bytes_max: usize,
+    /// Whether the first batch is returned even if it exceeds `bytes_max` (KIP-74).
+    pub at_least_one: AtLeastOne,
+}
+
+/// The result of a read below the local log start offset.
+pub(crate) enum RemoteRead {
+    /// Whole record batches, and the aborted transactions that overlap them.
+    Records { records: Vec<Bytes>, aborted: Vec<AbortedTransaction> },
+    /// The records or their metadata are not in memory yet. The partition's readers are notified when they arrive.
+    Pending,
+    /// The next batch does not fit the [`ReadBounds`].
+    Withheld,
+    /// This follower knows that the remote segment was deleted, but only the leader knows whether its local log still
+    /// has the records.
+    LeaderOnly,
+    /// The object is missing or corrupt.
+    Failed,
+    /// Tiered storage has no more records in the range. The read continues in the local log at this offset.
+    ContinueLocally(Offset),
+}
+
+/// A timestamp lookup in the remote segments of a partition.
+pub(crate) struct RemoteOffsetQuery<'a> {
+    pub(crate) query: TimestampQuery,
+    /// Records with a smaller timestamp are ignored.
+    pub(crate) min_timestamp_ms: i64,
+    pub(crate) timeout: Duration,
+    /// The client to which the cost of the lookup is attributed.
+    pub(crate) client_id: Option<&'a str>,
+}
+
+/// The timestamp and offset of the matching record, if there is one.
+pub(crate) type RemoteOffsetResult = Result<Option<(i64, Offset)>, ErrorCode>;
+
+/// The leader epochs and producer state that a replica needs to start its log after the remote segments.
+pub(crate) enum RemoteAuxState {
+    /// The segment metadata or the segment's index has not been loaded yet. The caller retries later.
+    Pending,
+    /// No earlier records are in tiered storage.
+    NotTiered,
+    /// The state with which to reset the log.
+    Ready(Box<Anew>),
+}
+
+/// Read access to the remote segments of a shard's partitions.
+///
+/// Implementations may inspect the partition's role, so callers must not hold a mutable borrow of it.
+pub(crate) trait RemoteReader {
+    /// Records that the shard is handling produce or replication traffic, which takes priority over remote reads.
+    fn on_live_traffic(&self);
+
+    /// Whether the partition's remote segment metadata has been read to the end of the metadata topic.
+    fn is_metadata_loaded(&self, partition: &Partition) -> bool;
+
+    /// Marks the partition's metadata as not loaded, because nothing consumed it while tiering was disabled.
+    fn invalidate_metadata(&self, partition: &Partition);
+
+    /// Whether the partition's metadata is stored on enough replicas to survive the loss of a disk.
+    fn is_metadata_replicated(&self, partition: &Partition) -> bool;
+
+    /// The offset up to which the log has been copied, according to the metadata that has been read so far.
+    fn copied_end(&self, partition: &Partition) -> Option<Offset>;
+
+    /// Like [`copied_end`](Self::copied_end), but zero if there is any doubt. Deletion of other copies relies on it.
+    fn confirmed_copied_end(&self, partition: &Partition) -> Offset;
+
+    /// Returns the batches that are cached and starts to download those that are not. It never waits for the store.
+    fn read(&self, partition: &Partition, client_id: Option<&str>, bounds: ReadBounds) -> RemoteRead;
+
+    /// Finds the first remote record that matches a timestamp query.
+    fn offset_for_timestamp<'a>(
+        &'a self,
+        partition: &'a Partition,
+        query: RemoteOffsetQuery<'a>,
+    ) -> Pin<Box<dyn Future<Output = RemoteOffsetResult> + 'a>>;
+
+    /// Returns the state for a log that starts at `log_start` and whose local segments are to start at `local_start`.
+    fn aux_state(&self, partition: &Partition, log_start: Offset, local_start: Offset) -> RemoteAuxState;
+}
+
+/// The shard's [`RemoteReader`]. The slot stays empty on a broker without tiered storage.
+#[derive(Clone, Default)]
+pub(crate) struct RemoteReaderSlot(Rc<OnceCell<Weak<dyn RemoteReader>>>);
+
+impl RemoteReaderSlot {
+    /// Installs the reader. This must happen once, before the first partition is opened.
+    pub(crate) fn set(&self, reader: Weak<dyn RemoteReader>) {
+        assert!(self.0.set(reader).is_ok(), "a shard has only one remote reader");
+    }
+
+    /// Whether the broker has tiered storage.
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.get().is_some()
+    }
+
+    /// See [`RemoteReader::on_live_traffic`].
+    pub(crate) fn on_live_traffic(&self) {
+        if let Some(reader) = self.get() {
+            reader.on_live_traffic();
+        }
+    }
+
+    fn get(&self) -> Option<Rc<dyn RemoteReader>> {
+        self.0.get()?.upgrade()
+    }
+}
+
+impl Partition {
+    fn remote_reader(&self) -> Option<Rc<dyn RemoteReader>> {
+        self.remote_reader.get()
+    }
+
+    /// Whether the topic has `remote.storage.enable=true`.
+    #[must_use]
+    pub fn is_tiered(&self) -> bool {
+        self.settings.borrow().tier
+    }
+
+    /// Whether tiered storage has, or may still have, segments of this partition.
+    #[must_use]
+    pub fn uses_tier(&self) -> bool {
+        self.settings.borrow().uses_tier()
+    }
+
+    /// Prepares for a change of the topic config. If tiering is disabled, the log start offset advances to the local
+    /// log start offset.
+    pub(crate) fn tier_settings_changed(&self, next: &TopicSettings) {
+        // A retention pass may still be deleting segments that were not copied, and would finish under the new config.
+        self.retention_applied();
+        if self.is_tiered() && !next.tier && !self.log.lacks_older() {
+            self.log.advance_start(self.log.local_start());
+            self.waiters.borrow_mut().replicas_changed();
+        }
+        if !self.uses_tier()
+            && next.uses_tier()
+            && let Some(reader) = self.remote_reader()
+        {
+            reader.invalidate_metadata(self);
+        }
+    }
+
+    /// Advances the log start offset if local retention deleted segments that were never copied, which happens with
+    /// `remote.log.copy.disable=true`. A log has no holes, so all earlier records are deleted with them.
+    pub(crate) fn retention_applied(&self) {
+        let is_read_only = self.is_tiered() && !self.settings.borrow().copies_to_tier();
+        let local_start = self.log.local_start();
+        if is_read_only
+            && !self.log.lacks_older()
+            && self.log.start() < local_start
+            && self.is_remote_metadata_loaded()
+            && self.copied_end() < Some(local_start)
+        {
+            self.log.advance_start(local_start);
+            self.waiters.borrow_mut().replicas_changed();
+        }
+    }
+
+    /// See [`RemoteReader::is_metadata_loaded`].
+    pub(crate) fn is_remote_metadata_loaded(&self) -> bool {
+        self.remote_reader().is_some_and(|reader| reader.is_metadata_loaded(self))
+    }
+
+    /// See [`RemoteReader::copied_end`].
+    pub(crate) fn copied_end(&self) -> Option<Offset> {
+        self.remote_reader()?.copied_end(self)
+    }
+
+    fn confirmed_copied_end(&self) -> Offset {
+        self.remote_reader().map_or(Offset::ZERO, |reader| reader.confirmed_copied_end(self))
+    }
+
+    /// The offset below which every record has been deleted or is in tiered storage, so the WAL need not receive it.
+    #[must_use]
+    pub(crate) fn lies_elsewhere(&self) -> Offset {
+        let copied = if self.is_tiered() { self.confirmed_copied_end() } else { Offset::ZERO };
+        copied.max(self.log.start())
+    }
+
+    /// The first offset whose WAL objects must be kept.
+    ///
+    /// A WAL object survives the loss of any disk, so a remote segment replaces it only if the segment's metadata does
+    /// too. If the metadata partition has a single replica, WAL objects are kept until retention deletes their records.
+    #[must_use]
+    pub(crate) fn wal_retained_from(&self) -> Offset {
+        let is_metadata_replicated = self.remote_reader().is_some_and(|reader| reader.is_metadata_replicated(self));
+        if is_metadata_replicated { self.lies_elsewhere() } else { self.log.start() }
+    }
+
+    /// The offset below which retention may delete local segments.
+    #[must_use]
+    pub(crate) fn may_delete_below(&self) -> Offset {
+        if !self.settings.borrow().copies_to_tier() {
+            return self.high_watermark.get();
+        }
+        self.confirmed_copied_end().min(self.high_watermark.get()).max(self.log.start())
+    }
+
+    /// See [`RemoteReader::read`].
+    pub(crate) fn read_remote(&self, client_id: Option<&str>, bounds: ReadBounds) -> RemoteRead {
+        self.remote_reader().map_or(RemoteRead::Failed, |reader| reader.read(self, client_id, bounds))
+    }
+
+    /// See [`RemoteReader::aux_state`].
+    pub(crate) fn begin_behind_tier(&self, log_start: Offset, local_start: Offset) -> RemoteAuxState {
+        self.remote_reader().map_or(RemoteAuxState::NotTiered, |reader| reader.aux_state(self, log_start, local_start))
+    }
+
+    /// Finds the first remote record with a timestamp of at least `min_timestamp_ms`. For [`TimestampQuery::Max`] it
+    /// finds the first record with the largest such timestamp.
+    ///
+    /// # Errors
+    /// `REQUEST_TIMED_OUT` if the lookup takes too long, and `KAFKA_STORAGE_ERROR` or `CORRUPT_MESSAGE` if a segment
+    /// cannot be read.
+    pub(crate) async fn search_tier(
+        &self,
+        query: TimestampQuery,
+        min_timestamp_ms: i64,
+        search: &TierSearch,
+    ) -> RemoteOffsetResult {
+        if !self.is_tiered() || self.log.local_start() == self.log.start() {
+            return Ok(None);
+        }
+        let reader = self.remote_reader().ok_or(ErrorCode::KafkaStorageError)?;
+        let (timeout, client_id) = (search.within, search.client_id.as_deref());
+        reader.offset_for_timestamp(self, RemoteOffsetQuery { query, min_timestamp_ms, timeout, client_id }).await
+    }
+}

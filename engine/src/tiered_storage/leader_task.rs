@@ -1,0 +1,87 @@
+//! The background task in which a leader copies closed segments and deletes expired ones.
+//!
+//! A task belongs to one generation of its partition and stops when that ends (R7). A step that fails is not rolled
+//! back: the next task, on this or a later leader, continues or cleans up.
+
+use std::rc::Rc;
+
+use sakia_io::{Class, spawn};
+use sakia_protocol::ids::Uuid;
+use sakia_remote::tier::{Copied, SegmentChange, SegmentState, TierEvent};
+use tracing::warn;
+
+use super::error::TieringError;
+use super::partitions::TieredPartition;
+use super::{TieredStorage, copier, expiration, orphan_cleanup};
+
+/// One pass over a partition by its current leader.
+pub(super) struct LeaderTask {
+    pub(super) service: Rc<TieredStorage>,
+    pub(super) state: Rc<TieredPartition>,
+    pub(super) generation: u64,
+}
+
+impl LeaderTask {
+    /// Spawns a task if this broker leads the partition and no task is running for it.
+    pub(super) fn maybe_spawn(service: &Rc<TieredStorage>, state: &Rc<TieredPartition>) {
+        // Segments are copied oldest first, so a backfill must finish before copying starts.
+        let is_ready = state.partition.is_leader() && state.is_metadata_loaded() && !state.log().expects_older();
+        if !is_ready || state.has_leader_task.replace(true) {
+            return;
+        }
+        let task = Self { service: service.clone(), state: state.clone(), generation: state.generation() };
+        spawn(Class::Background, async move {
+            if let Err(error) = task.run().await
+                && task.check_leader().is_ok()
+            {
+                let (topic, partition) = (task.state.topic(), task.state.key().partition);
+                warn!(topic, %partition, %error, "failed to copy or delete remote segments; will retry");
+            }
+            task.state.has_leader_task.set(false);
+        })
+        .detach();
+    }
+
+    /// Returns [`TieringError::NotLeader`] if the partition's role has changed since the task started.
+    pub(super) fn check_leader(&self) -> Result<(), TieringError> {
+        let is_current = self.state.generation() == self.generation && self.state.partition.is_leader();
+        if is_current { Ok(()) } else { Err(TieringError::NotLeader) }
+    }
+
+    /// Copies segments until none is left. A busy partition may never get there, so after each segment the task deletes
+    /// expired segments and releases its permit to other partitions.
+    async fn run(&self) -> Result<(), TieringError> {
+        loop {
+            let _permit = self.service.copy_permits.take_one().await;
+            // A failed copy must not block deletion, and a failed deletion must not block copying.
+            let copied = copier::copy_next_segment(self).await;
+            self.check_leader()?;
+            let deleted = self.delete_obsolete().await;
+            if !copied? {
+                return deleted;
+            }
+            if let Err(error) = deleted {
+                self.check_leader()?;
+                let (topic, partition) = (self.state.topic(), self.state.key().partition);
+                warn!(topic, %partition, %error, "failed to delete expired remote segments; will retry");
+            }
+        }
+    }
+
+    async fn delete_obsolete(&self) -> Result<(), TieringError> {
+        expiration::delete_expired_segments(self).await?;
+        expiration::delete_unfinished_segments(self).await?;
+        orphan_cleanup::delete_orphaned_objects(self).await
+    }
+
+    /// Publishes a segment's new state and waits until the local catalog reflects it.
+    pub(super) async fn publish_state(
+        &self,
+        id: Uuid,
+        state: SegmentState,
+        copied: Option<Copied>,
+    ) -> Result<(), TieringError> {
+        let change = SegmentChange { id, state, copied, broker: self.service.replicas.settings.node_id };
+        self.service.metadata_topic.publish(&self.state, &TierEvent::Changed(change)).await
+    }
+}

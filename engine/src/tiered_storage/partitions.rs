@@ -1,0 +1,175 @@
+//! The tiering state of each partition on a shard.
+//!
+//! An entry is created when its partition is opened and dropped when the partition is removed. Every partition has one,
+//! because tiering can be enabled at any time.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use sakia_io::{Moment, now};
+use sakia_log::Log;
+use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionKey};
+
+use super::metrics::{TierFigures, saturating_i64};
+use super::segment_catalog::{TierIndex, Tiered, agreed_end};
+use crate::partition::{Partition, Role};
+
+/// The [`TieredPartition`]s of a shard.
+#[derive(Default)]
+pub(super) struct TieredPartitions(RefCell<BTreeMap<PartitionKey, Rc<TieredPartition>>>);
+
+impl TieredPartitions {
+    pub(super) fn insert(&self, partition: &Rc<Partition>) {
+        let state = TieredPartition {
+            partition: partition.clone(),
+            catalog: RefCell::default(),
+            has_leader_task: Cell::default(),
+            last_orphan_scan: Cell::default(),
+            published_stats: Cell::default(),
+        };
+        self.0.borrow_mut().insert(partition.key(), Rc::new(state));
+    }
+
+    pub(super) fn remove(&self, partition: &Partition) -> Option<Rc<TieredPartition>> {
+        self.0.borrow_mut().remove(&partition.key())
+    }
+
+    /// Returns the partition's state, or `None` if it was removed. A task that outlives its partition never sees the
+    /// state of a later replica with the same ID.
+    pub(super) fn get(&self, partition: &Partition) -> Option<Rc<TieredPartition>> {
+        self.0.borrow().get(&partition.key()).filter(|state| std::ptr::eq(&*state.partition, partition)).cloned()
+    }
+
+    pub(super) fn all(&self) -> Vec<Rc<TieredPartition>> {
+        self.0.borrow().values().cloned().collect()
+    }
+
+    /// Returns the partitions that have, or may still have, remote segments.
+    pub(super) fn using_tiered_storage(&self) -> Vec<Rc<TieredPartition>> {
+        self.0.borrow().values().filter(|state| state.partition.uses_tier()).cloned().collect()
+    }
+}
+
+/// A partition together with what this shard knows about its remote segments.
+pub(super) struct TieredPartition {
+    pub(super) partition: Rc<Partition>,
+    pub(super) catalog: RefCell<TierIndex>,
+    /// Whether a `LeaderTask` is running. A partition has at most one.
+    pub(super) has_leader_task: Cell<bool>,
+    /// The partition's generation and the time at the end of the last scan for orphaned objects.
+    pub(super) last_orphan_scan: Cell<Option<(u64, Moment)>>,
+    /// This partition's current contribution to its topic's gauges.
+    pub(super) published_stats: Cell<Option<TierFigures>>,
+}
+
+impl TieredPartition {
+    pub(super) fn key(&self) -> PartitionKey {
+        self.partition.key()
+    }
+
+    pub(super) fn topic(&self) -> &str {
+        self.partition.topic()
+    }
+
+    pub(super) fn log(&self) -> &Log {
+        self.partition.log()
+    }
+
+    /// The partition's generation, which changes with every role change (R7).
+    pub(super) fn generation(&self) -> u64 {
+        self.partition.generation.get()
+    }
+
+    /// The current leader epoch, or `None` if this broker is not the leader.
+    pub(super) fn leader_epoch(&self) -> Option<LeaderEpoch> {
+        match &*self.partition.role.borrow() {
+            Role::Leader(leader) => Some(leader.leader_epoch()),
+            Role::Idle | Role::Follower(_) => None,
+        }
+    }
+
+    /// Wakes the partition's delayed fetches so that they retry their reads.
+    pub(super) fn notify_readers(&self) {
+        self.partition.waiters.borrow_mut().changed();
+    }
+
+    /// Advances the log start offset and wakes delayed replica fetches so that followers learn of it.
+    pub(super) fn advance_log_start(&self, offset: Offset) {
+        self.log().advance_start(offset);
+        self.partition.waiters.borrow_mut().replicas_changed();
+    }
+
+    /// Whether the catalog has caught up with the metadata topic.
+    pub(super) fn is_metadata_loaded(&self) -> bool {
+        self.catalog.borrow().is_complete()
+    }
+
+    /// The offset up to which the log has been copied.
+    pub(super) fn copied_end(&self) -> Option<Offset> {
+        self.log().with_epochs(|epochs| self.catalog.borrow().copied_end(epochs))
+    }
+
+    /// The first local offset that has not been copied.
+    pub(super) fn first_uncopied_offset(&self) -> Offset {
+        self.copied_end().unwrap_or(Offset::ZERO).max(self.log().local_start())
+    }
+
+    /// Returns the remote segment to read for `offset`, and the offset up to which it matches this log.
+    pub(super) fn segment_at(&self, offset: Offset) -> Option<(Rc<Tiered>, Offset)> {
+        self.log().with_epochs(|epochs| self.catalog.borrow().at(offset, epochs))
+    }
+
+    /// Returns the readable segments of this log's epoch history in offset order, each with the offset up to which it
+    /// matches the log.
+    pub(super) fn readable_segments(&self) -> Vec<(Rc<Tiered>, Offset)> {
+        let catalog = self.catalog.borrow();
+        self.log().with_epochs(|epochs| {
+            let with_end = |remote: &Rc<Tiered>| Some((remote.clone(), agreed_end(&remote.segment, epochs)?));
+            catalog.readable().filter_map(with_end).collect()
+        })
+    }
+
+    /// Whether everything below `offset` was copied to tiered storage and has since been deleted there.
+    pub(super) fn is_deleted_below(&self, offset: Offset) -> bool {
+        let catalog = self.catalog.borrow();
+        catalog.is_complete()
+            && catalog.has_deleted(offset)
+            && catalog.readable().all(|remote| remote.segment.base >= offset)
+    }
+
+    /// Whether this broker leads and has scanned for orphaned objects since its election. By then, the previous
+    /// leader's late metadata events have arrived.
+    pub(super) fn has_scanned_as_leader(&self) -> bool {
+        self.partition.is_leader()
+            && self.last_orphan_scan.get().is_some_and(|(generation, _)| generation == self.generation())
+    }
+
+    /// Computes the partition's remote size and its copy and deletion lag. Only the leader of a tiered topic has them.
+    pub(super) fn stats(&self) -> Option<TierFigures> {
+        if !(self.partition.is_tiered() && self.partition.is_leader()) {
+            return None;
+        }
+        let started = now();
+        let catalog = self.catalog.borrow();
+        let (segments_to_delete, bytes_to_delete) = catalog.to_delete(self.log().start());
+        let mut stats = TierFigures {
+            delete_lag_segments: saturating_i64(segments_to_delete),
+            delete_lag_bytes: saturating_i64(bytes_to_delete),
+            bytes: catalog.readable().map(|remote| i64::from(remote.segment.length)).sum(),
+            segments: saturating_i64(catalog.len()),
+            ..TierFigures::default()
+        };
+        // There is no copy lag while copying is disabled.
+        if self.partition.settings().copies_to_tier() {
+            let mut from = self.first_uncopied_offset();
+            while let Some(closed) = self.log().closed_behind(from, self.partition.high_watermark()) {
+                stats.lag_bytes += i64::from(closed.bytes);
+                stats.lag_segments += 1;
+                from = closed.next;
+            }
+        }
+        stats.micros = saturating_i64((now() - started).as_micros());
+        Some(stats)
+    }
+}

@@ -1,0 +1,90 @@
+//! Which tiered segments are too old, or too much. Pure.
+//!
+//! Kafka's rules over both tiers: whole segments go, oldest first, by log start, age and size; what was not copied yet counts for the size.
+
+use std::rc::Rc;
+
+use sakia_log::retention::RetentionSettings;
+use sakia_protocol::ids::Offset;
+
+use super::segment_catalog::Tiered;
+
+/// The log as it stands.
+#[derive(Clone, Copy, Debug)]
+pub struct Extent {
+    /// Its first offset.
+    pub start: Offset,
+    /// Bytes that are not in the store.
+    pub uncopied_bytes: u64,
+}
+
+/// Where the log starts once what is over its limits is gone. `segments` are those of its lineage, by offset, each with where the log parts
+/// from it.
+#[must_use]
+pub fn start_after(segments: &[(Rc<Tiered>, Offset)], limits: RetentionSettings, log: Extent, now_ms: i64) -> Offset {
+    let age_ms = limits.age.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
+    let mut left = segments.iter().fold(log.uncopied_bytes, |sum, (tiered, _)| sum + u64::from(tiered.segment.length));
+    let mut start = log.start;
+    for (segment, end) in segments.iter().map(|(tiered, end)| (&tiered.segment, *end)) {
+        let bytes = u64::from(segment.length);
+        let below_start = end <= log.start;
+        let too_old = age_ms
+            .is_some_and(|age| segment.max_timestamp_ms >= 0 && now_ms.saturating_sub(segment.max_timestamp_ms) > age);
+        let too_much = limits.bytes.is_some_and(|bytes_max| left - bytes >= bytes_max);
+        if !(below_start || too_old || too_much) {
+            break;
+        }
+        left -= bytes;
+        start = start.max(end);
+    }
+    start
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use sakia_protocol::ids::{BrokerId, LeaderEpoch, Uuid};
+    use sakia_remote::tier::TierSegment;
+
+    use super::*;
+
+    /// Three segments of 100 bytes and ten records, one second apart.
+    fn start(bytes: Option<u64>, age_ms: Option<u64>, log_start: i64, now_ms: i64) -> i64 {
+        let segments: Vec<(Rc<Tiered>, Offset)> = (0..3)
+            .map(|number| {
+                let segment = TierSegment {
+                    id: Uuid::ZERO,
+                    base: Offset::new(number * 10),
+                    next: Offset::new(number * 10 + 10),
+                    epochs: vec![(LeaderEpoch::new(0), Offset::ZERO)],
+                    max_timestamp_ms: (number + 1) * 1000,
+                    length: 100,
+                    broker: BrokerId::new(1),
+                };
+                let end = segment.next;
+                (Rc::new(Tiered { segment, contents_length: 1 }), end)
+            })
+            .collect();
+        let limits = RetentionSettings { bytes, age: age_ms.map(Duration::from_millis) };
+        let log = Extent { start: Offset::new(log_start), uncopied_bytes: 50 };
+        start_after(&segments, limits, log, now_ms).get()
+    }
+
+    #[test]
+    fn at_least_the_bytes_asked_for_stay_over_both_tiers() {
+        let cases = [(350, 0), (251, 0), (250, 10), (151, 10), (150, 20), (50, 30), (0, 30)];
+        for (bytes, expected) in cases {
+            assert_eq!(start(Some(bytes), None, 0, 0), expected, "{bytes}");
+        }
+    }
+
+    #[test]
+    fn old_segments_go_and_the_start_never_goes_back() {
+        for (now, expected) in [(1500, 0), (1501, 10), (3501, 30)] {
+            assert_eq!(start(None, Some(500), 0, now), expected, "{now}");
+        }
+        assert_eq!(start(None, None, 25, 0), 25, "deleted records do not end a segment");
+        assert_eq!(start(Some(1000), None, 25, 0), 25);
+    }
+}

@@ -1,0 +1,279 @@
+//! The per-shard tiered storage service: its shared resources, its background tasks and its interface to partitions.
+
+use std::cell::Cell;
+use std::pin::Pin;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
+
+use sakia_io::sync::semaphore::Room;
+use sakia_io::{Class, now, sleep, spawn, timeout};
+use sakia_metrics::Waits;
+use sakia_network::remote_read_throttle::RightOfWay;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::Offset;
+use sakia_remote::ObjectStore;
+use sakia_remote::store::Purpose;
+use sakia_remote::tier::TierSpace;
+
+use super::index_cache::ContentsFiles;
+use super::leader_task::LeaderTask;
+use super::metadata_topic::MetadataTopic;
+use super::metrics::{TierFigures, millionths, saturating_i64};
+use super::partitions::{TieredPartition, TieredPartitions};
+use super::read_cache::TierReads;
+use super::reader::SegmentReader;
+use super::{Quota, SharedTier, Tiered, expiration, orphan_cleanup};
+use crate::partition::Partition;
+use crate::partition::remote_reader::{
+    ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
+};
+use crate::replica_manager::ReplicaManager;
+use crate::replica_manager::listener::ReplicaListener;
+
+/// The capacity of the read cache, summed over all shards of a broker.
+const READ_CACHE_BYTES: usize = 256 << 20;
+
+/// The minimum capacity of one shard's read cache.
+const MIN_READ_CACHE_BYTES_PER_SHARD: usize = 64 << 20;
+
+// The cache must have space for the prefetched parts of two sequential readers.
+const _: () =
+    assert!(MIN_READ_CACHE_BYTES_PER_SHARD >= 2 * (super::PREFETCH_PARTS + 1) * sakia_remote::limits::TIER_PART_BYTES);
+
+/// The number of remote timestamp lookups that a shard runs at once. Each one takes cache space from consumers.
+const MAX_CONCURRENT_LOOKUPS: usize = 4;
+
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The tiered storage service of one shard.
+pub struct TieredStorage {
+    pub(super) replicas: Rc<ReplicaManager>,
+    partitions: Rc<TieredPartitions>,
+    pub(super) metadata_topic: Rc<MetadataTopic>,
+    read_cache: Rc<TierReads>,
+    index_cache: Rc<ContentsFiles>,
+    /// The client for uploads, listings and deletions. The read cache has its own, so that reads are counted apart.
+    pub(super) store: Rc<dyn ObjectStore>,
+    /// The prefix of all object keys.
+    prefix: String,
+    /// Limits the number of segments that this shard copies at once.
+    pub(super) copy_permits: Rc<Room>,
+    lookup_permits: Rc<Room>,
+    pub(super) copy_quota: Arc<Quota>,
+    throttle: Rc<RightOfWay>,
+    /// The remote bytes of the whole broker, integrated over time, for the storage cost. Only shard 0 updates it.
+    byte_seconds: Cell<f64>,
+}
+
+impl TieredStorage {
+    /// Creates the service and registers it with the replica manager. No partition may be open yet.
+    pub(crate) fn new(replicas: Rc<ReplicaManager>, shared: &SharedTier) -> Rc<Self> {
+        let SharedTier { store, costs, copy_quota, fetch_quota } = shared.clone();
+        let (config, shards) = (replicas.settings.clone(), replicas.placement.shard_count());
+        let client = (store.open)();
+        let cache_bytes = (READ_CACHE_BYTES / shards).max(MIN_READ_CACHE_BYTES_PER_SHARD);
+        let index_bytes = config.tier.index_cache_bytes / u64::try_from(shards).expect("usize fits in u64");
+        let index_cache = ContentsFiles::new(&config.folder, index_bytes);
+        let read_client = client.counting(Purpose::TierRead);
+        let partitions = Rc::new(TieredPartitions::default());
+        let service = Rc::new(Self {
+            metadata_topic: MetadataTopic::new(replicas.clone(), partitions.clone(), index_cache.clone()),
+            replicas,
+            partitions,
+            read_cache: TierReads::new(read_client, cache_bytes, fetch_quota, index_cache.clone(), costs),
+            index_cache,
+            store: client.counting(Purpose::Tier),
+            prefix: store.prefix,
+            copy_permits: Room::new(config.tier.copies_max.div_ceil(shards)),
+            lookup_permits: Room::new(MAX_CONCURRENT_LOOKUPS),
+            copy_quota,
+            throttle: Rc::default(),
+            byte_seconds: Cell::default(),
+        });
+        let reader: Weak<Self> = Rc::downgrade(&service);
+        service.replicas.remote_reader.set(reader);
+        service.replicas.add_listener(&service);
+        service
+    }
+
+    /// Spawns the background tasks, which run until the shard stops.
+    pub(crate) fn start(self: &Rc<Self>) {
+        spawn(Class::Background, self.clone().run_metrics_loop()).detach();
+        spawn(Class::Background, self.clone().run_metadata_consumer()).detach();
+        spawn(Class::Background, self.clone().run_task_scheduler()).detach();
+        if self.replicas.id.index() == 0 {
+            spawn(Class::Background, orphan_cleanup::run_topic_cleanup_loop(self.clone())).detach();
+        }
+    }
+
+    async fn run_metadata_consumer(self: Rc<Self>) {
+        let replicas = &self.replicas;
+        replicas.wait_for_cluster().await;
+        self.read_cache.begin(replicas.with_image(|image| TierSpace::new(&self.prefix, &image.cluster_id)));
+        // No segment is known before the consumer runs, so nothing reads the index cache before it is open.
+        self.index_cache.open(|key| replicas.placement.owner(key) == replicas.id).await;
+        self.metadata_topic.clone().run_consumer().await;
+    }
+
+    /// Starts a [`LeaderTask`] for each led partition and updates the gauges, every `remote.log.manager.task.interval.ms`.
+    async fn run_task_scheduler(self: Rc<Self>) {
+        loop {
+            sleep(self.replicas.settings.tier.interval).await;
+            for state in self.partitions.all() {
+                if state.partition.uses_tier() {
+                    LeaderTask::maybe_spawn(&self, &state);
+                }
+                // This also clears the gauges of a partition whose tiering was disabled since the previous pass.
+                self.publish_stats(&state, state.stats());
+            }
+        }
+    }
+
+    /// The layout of object keys. It is available once the cluster ID is known.
+    pub(super) fn key_space(&self) -> &TierSpace {
+        self.read_cache.space()
+    }
+
+    /// The throttle that connections apply to fetch responses served from tiered storage.
+    pub(crate) fn throttle(&self) -> Rc<RightOfWay> {
+        self.throttle.clone()
+    }
+
+    /// Whether everything below `offset` was copied to tiered storage and has since been deleted there.
+    pub(crate) fn is_deleted_below(&self, partition: &Partition, offset: Offset) -> bool {
+        self.partitions.get(partition).is_some_and(|state| state.is_deleted_below(offset))
+    }
+
+    /// Returns the segment with the highest end offset among those of the latest leader epoch. Returns `None` if the
+    /// topic is not tiered or the metadata is not loaded.
+    pub(crate) fn newest_segment(&self, partition: &Partition) -> Option<Rc<Tiered>> {
+        let state = self.partitions.get(partition)?;
+        let catalog = state.catalog.borrow();
+        let newest = catalog
+            .readable()
+            .max_by_key(|remote| (remote.segment.epochs.last().map(|last| last.0), remote.segment.next));
+        newest.filter(|_| partition.is_tiered() && catalog.is_complete()).cloned()
+    }
+
+    fn publish_stats(&self, state: &TieredPartition, stats: Option<TierFigures>) {
+        self.replicas.counters.tier.change(state.topic(), state.published_stats.replace(stats), stats);
+    }
+
+    async fn run_metrics_loop(self: Rc<Self>) {
+        loop {
+            self.publish_metrics();
+            sleep(METRICS_INTERVAL).await;
+        }
+    }
+
+    /// Updates the gauges of this shard's tasks and, on shard 0, the broker's cost.
+    fn publish_metrics(&self) {
+        let shard = self.replicas.id.index().to_string();
+        let (metrics, (queued_reads, read_idle_ratio)) = (&self.replicas.counters.tier_work, self.read_cache.load());
+        metrics.reads_put_off.with(&[&shard]).set(saturating_i64(queued_reads));
+        metrics.reads_idle.with(&[&shard]).set(millionths(read_idle_ratio));
+        metrics.copies_idle.with(&[&shard]).set(millionths(self.copy_permits.free()));
+        let at = now().as_duration();
+        metrics.copy_throttle.show(at);
+        metrics.read_throttle.show(at);
+        if self.replicas.id.index() == 0 {
+            self.publish_cost();
+        }
+    }
+
+    /// The clients of all shards share their request counters, so one shard reports for the broker.
+    fn publish_cost(&self) {
+        let (requests, prices) = (self.store.counters(), &self.replicas.settings.tier.prices);
+        #[expect(clippy::cast_precision_loss, reason = "a cost estimate does not need byte precision")]
+        let stored_bytes = self.replicas.counters.tier.bytes() as f64;
+        self.byte_seconds.set(self.byte_seconds.get() + stored_bytes * METRICS_INTERVAL.as_secs_f64());
+        let metrics = &self.replicas.counters.bill;
+        metrics.prices.with(&[&prices.source]).set(1);
+        metrics.show_requests(&requests);
+        metrics.show_dollars(&prices.tier_bill(&requests, self.byte_seconds.get()));
+    }
+}
+
+impl ReplicaListener for TieredStorage {
+    /// Creates the tiering state of a partition that was just opened.
+    fn on_partition_added(self: Rc<Self>, partition: &Rc<Partition>) {
+        self.partitions.insert(partition);
+    }
+
+    /// Drops the tiering state of a partition that still has its role. If its topic was deleted and this broker is the
+    /// leader, the remote segments are deleted too.
+    fn on_partition_removing(self: Rc<Self>, partition: &Rc<Partition>) {
+        self.index_cache.forget_partition(partition.key());
+        let is_topic_deleted = self.replicas.with_image(|image| image.topic(&partition.key().topic_id).is_none());
+        if is_topic_deleted && partition.uses_tier() && partition.is_leader() {
+            expiration::spawn_partition_deletion(&self, partition);
+        }
+        if let Some(state) = self.partitions.remove(partition) {
+            self.publish_stats(&state, None);
+        }
+    }
+}
+
+impl RemoteReader for TieredStorage {
+    fn on_live_traffic(&self) {
+        self.throttle.claim(now());
+    }
+
+    fn is_metadata_loaded(&self, partition: &Partition) -> bool {
+        self.partitions.get(partition).is_some_and(|state| state.is_metadata_loaded())
+    }
+
+    fn invalidate_metadata(&self, partition: &Partition) {
+        if let Some(state) = self.partitions.get(partition) {
+            state.catalog.borrow_mut().falls_behind();
+        }
+    }
+
+    fn is_metadata_replicated(&self, partition: &Partition) -> bool {
+        self.metadata_topic.is_replicated(&partition.key())
+    }
+
+    fn copied_end(&self, partition: &Partition) -> Option<Offset> {
+        self.partitions.get(partition)?.copied_end()
+    }
+
+    fn confirmed_copied_end(&self, partition: &Partition) -> Offset {
+        let Some(state) = self.partitions.get(partition) else { return Offset::ZERO };
+        let written = state.log().stored();
+        state.log().with_epochs(|epochs| state.catalog.borrow().surely_copied(epochs, written))
+    }
+
+    fn read(&self, partition: &Partition, client_id: Option<&str>, bounds: ReadBounds) -> RemoteRead {
+        let Some(state) = self.partitions.get(partition) else { return RemoteRead::Pending };
+        SegmentReader::for_client(&self.read_cache, &state, client_id).read(bounds)
+    }
+
+    fn offset_for_timestamp<'a>(
+        &'a self,
+        partition: &'a Partition,
+        query: RemoteOffsetQuery<'a>,
+    ) -> Pin<Box<dyn Future<Output = RemoteOffsetResult> + 'a>> {
+        Box::pin(async move {
+            let state = self.partitions.get(partition).ok_or(ErrorCode::NotLeaderOrFollower)?;
+            let _waiting = Waits::new(&self.replicas.counters.waiting.tier_search);
+            let reader = SegmentReader::for_client(&self.read_cache, &state, query.client_id);
+            timeout(query.timeout, reader.offset_for_timestamp(&query, &self.lookup_permits)).await.unwrap_or_else(
+                |_| {
+                    self.replicas.counters.tier_work.expired_searches.increment();
+                    Err(ErrorCode::RequestTimedOut)
+                },
+            )
+        })
+    }
+
+    fn aux_state(&self, partition: &Partition, log_start: Offset, local_start: Offset) -> RemoteAuxState {
+        // A leader that is still backfilling has a gap that is not in tiered storage. A read replica does not wait for it.
+        let may_be_tiered = partition.uses_tier() || self.replicas.settings.wal.copies_kept.is_none();
+        if log_start >= local_start || !may_be_tiered {
+            return RemoteAuxState::NotTiered;
+        }
+        let Some(state) = self.partitions.get(partition) else { return RemoteAuxState::Pending };
+        SegmentReader::for_broker(&self.read_cache, &state).aux_state(log_start, local_start)
+    }
+}
