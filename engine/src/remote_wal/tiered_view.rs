@@ -7,7 +7,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset};
 use crate::partition::Partition;
 use crate::tiered_storage::TieredStorage;
 
-/// Answers questions about a partition's remote segments, also on a broker without tiered storage.
+/// Queries the remote segments of partitions. A broker without tiered storage has none.
 pub(super) struct TieredView {
     tiered: Option<Rc<TieredStorage>>,
 }

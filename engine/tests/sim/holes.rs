@@ -152,7 +152,8 @@ fn goes_on_before_what_is_missing(seed: u64) {
     let mut end = None;
     let told = trace::told_while(|| end = end_within(&cluster, &place, MINUTE));
     assert_eq!(end, None, "seed {seed}: nothing is left out unasked");
-    let is_named = told.iter().any(|(_, line)| line.contains("cannot append yet") && line.contains(key.as_str()));
+    let is_named =
+        told.iter().any(|(_, line)| line.contains("cannot accept writes yet") && line.contains(key.as_str()));
     assert!(is_named, "seed {seed}: nobody is told of {key}: {told:?}");
     let unclean = cluster.controllers[0].metric(UNCLEAN, "");
     assert_eq!(elect(&cluster, &place), ErrorCode::None, "seed {seed}");

@@ -72,14 +72,16 @@ impl Subscriber for Lines {
     fn exit(&self, _: &Id) {}
 }
 
-/// What a line says, without its fields.
+/// The message of a log event, followed by its fields as `name=value`.
 #[derive(Default)]
 struct Text(String);
 
 impl Visit for Text {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if field.name() == "message" {
-            self.0 = format!("{value:?}");
+            self.0.insert_str(0, &format!("{value:?}"));
+        } else {
+            self.0.extend([format!(" {field}={value:?}")]);
         }
     }
 }

@@ -26,7 +26,7 @@ use tracing::{debug, info};
 use crate::remote_wal::combiner::Combiner;
 use crate::remote_wal::combiner::bucket::Bucket;
 use crate::remote_wal::messages::RemoteWalMessage;
-use crate::remote_wal::object_ack::recovery::OPENING_RETRY;
+use crate::remote_wal::object_ack::recovery::INITIAL_RETRY_BACKOFF as OPENING_RETRY;
 
 /// How long objects that alone may hold something stay after the label beside them was renewed for the last time: as folders that the
 /// cluster does not know, so that a person may see what was lost.

@@ -1,4 +1,4 @@
-//! Answers the queries that the combiner thread sends to a shard before it deletes objects of a sequenced WAL stream
+//! Handles the queries that the combiner thread sends to a shard before it deletes objects of a sequenced WAL stream
 //! (R22) and before it writes a WAL checkpoint (R21).
 //!
 //! Such objects may be the only copy of acknowledged records. A slice is deletable only if retention has removed its

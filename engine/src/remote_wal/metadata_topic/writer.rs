@@ -44,19 +44,19 @@ pub(crate) fn report_discarded(wal: &RemoteWal, slices: Vec<IndexedSlice>) {
 }
 
 /// Passes records to the shard that owns this broker's partition of the topic. Drops them if its mailbox is full.
-pub(crate) fn submit(wal: &RemoteWal, objects: Vec<Announcement>) {
+pub(crate) fn submit(wal: &RemoteWal, records: Vec<Announcement>) {
     let replicas = &wal.replicas;
-    let count = u64::try_from(objects.len()).unwrap_or(u64::MAX);
+    let count = u64::try_from(records.len()).unwrap_or(u64::MAX);
     let Some(key) = own_partition(replicas) else {
         replicas.counters.announcements_dropped.add(count);
         return;
     };
     let owner = replicas.placement.owner(&key);
     if owner == replicas.id {
-        append(replicas, key, &objects);
+        append(replicas, key, &records);
         return;
     }
-    let message = RemoteWalMessage::WriteAnnouncements { key, objects };
+    let message = RemoteWalMessage::WriteAnnouncements { key, objects: records };
     if let Err(TrySendError::Full(_) | TrySendError::Closed(_)) = wal.shards[owner.index()].try_send(message) {
         replicas.counters.announcements_dropped.add(count);
     }
@@ -71,31 +71,31 @@ fn own_partition(replicas: &ReplicaManager) -> Option<PartitionKey> {
 }
 
 /// Appends records to a partition of this shard. Drops them if this broker does not lead the partition.
-pub(crate) fn append(replicas: &Rc<ReplicaManager>, key: PartitionKey, objects: &[Announcement]) {
+pub(crate) fn append(replicas: &Rc<ReplicaManager>, key: PartitionKey, records: &[Announcement]) {
     let timestamp_ms = wall_clock_ms();
     let mut batch = BatchBuilder::new(Compression::None);
-    for object in objects {
-        let (kind, value) = match &object.what {
+    for record in records {
+        let (kind, value) = match &record.what {
             Announced::Created(head) => (KIND_CREATED, head.clone()),
             Announced::Deleted => (KIND_DELETED, Bytes::from_static(&WHOLE_OBJECT)),
             Announced::SliceGone(end) => (KIND_DELETED, [1u32.to_be_bytes(), end.to_be_bytes()].concat().into()),
         };
-        let key = record_key(kind, object);
+        let key = record_key(kind, record);
         batch.push(NewRecord { timestamp_ms, key: Some(&key), value: Some(&value), headers: &[] });
     }
     let appended = replicas.partition(&key).is_some_and(|partition| {
         batch.record_count() > 0 && partition.produce(replicas, &batch.build(), Acks::None).is_ok()
     });
     if !appended {
-        replicas.counters.announcements_dropped.add(u64::try_from(objects.len()).unwrap_or(u64::MAX));
+        replicas.counters.announcements_dropped.add(u64::try_from(records.len()).unwrap_or(u64::MAX));
     }
 }
 
-fn record_key(kind: u8, object: &Announcement) -> Bytes {
+fn record_key(kind: u8, record: &Announcement) -> Bytes {
     let mut key = BytesMut::with_capacity(18);
     key.put_u8(kind);
-    key.put_u8(object.bucket);
-    key.put_i64(object.broker_epoch.get());
-    key.put_u64(object.sequence);
+    key.put_u8(record.bucket);
+    key.put_i64(record.broker_epoch.get());
+    key.put_u64(record.sequence);
     key.freeze()
 }

@@ -1,10 +1,12 @@
-//! Older records of a leader that began without its log (`opening`): they are in the bucket alone, and come back to the disk.
+//! Backfill: restores the older records of a leader that started from a WAL checkpoint (see [`super::recovery`]).
 //!
-//! Path: a log that starts below its first segment → its slices are looked for, the newest first → a segment of them at a time is read and
-//! put before the others, until the log is whole. Meanwhile consumers of what is missing get slices as they lie in the bucket.
+//! The log start offset of such a log lies below its first segment, and the records in between exist only in the WAL.
+//! A background task scans for their slices, newest first, and prepends them to the log one segment at a time.
+//! Meanwhile, consumers of those offsets are served from the WAL through a small cache.
 //!
-//! Invariant: the log starts where it always did, whatever its disk has, so the objects of earlier runs are not free (`collecting`) and their
-//! runs not forgotten. Nothing is lost when this ends halfway: a restart goes on, and another broker begins in the same way.
+//! The log start offset does not depend on what is on disk. The WAL epochs that hold the missing records therefore do
+//! not expire, and their objects are not garbage collected. An interrupted backfill loses nothing: it resumes after a
+//! restart, and another broker would start it in the same way.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -28,70 +30,70 @@ use crate::remote_wal::service::{PartitionWalState, RemoteWal};
 use crate::remote_wal::slice_reader::{READ_AHEAD_SLICES, WalRecoveryError};
 use crate::tiered_storage::batches::{Found, select};
 
-/// See `OLDER_RETRY`.
-const OLDER_RETRY_MAX: Duration = Duration::from_mins(5);
+/// The longest delay between backfill attempts. Each attempt may list and read many objects.
+const MAX_RETRY_BACKOFF: Duration = Duration::from_mins(5);
 
-/// Pause after which records that could not be read are looked for again. It doubles up to the longest: each search may read much.
-const OLDER_RETRY: Duration = Duration::from_secs(2);
+/// The first delay after a failed backfill attempt.
+const INITIAL_RETRY_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Bytes of these that are held for one log. At the bound those read first go, and are read again if somebody asks.
-const OLDER_HELD_BYTES: usize = 16 << 20;
+/// The size of the consumer cache of one log. The oldest entries are evicted first.
+const MAX_CACHE_BYTES: usize = 16 << 20;
 
-/// Bytes that are read at once for consumers of what has not come back (or one slice).
-const OLDER_READ_BYTES: usize = 4 << 20;
-const _: () = assert!(OLDER_READ_BYTES <= OLDER_HELD_BYTES);
+/// The most bytes that one cache miss reads. A single larger slice is still read.
+const MAX_CACHE_FILL_BYTES: usize = 4 << 20;
+const _: () = assert!(MAX_CACHE_FILL_BYTES <= MAX_CACHE_BYTES);
 
-/// Bytes of a segment that comes back (or one slice), held twice while it is written. At the bound the next segment begins.
-const OLDER_SEGMENT_BYTES: usize = 16 << 20;
+/// The size limit of a backfilled segment, unless a single slice is larger. Writing it takes twice as much memory.
+const MAX_SEGMENT_BYTES: usize = 16 << 20;
 
-/// Logs of a shard that get back at once what their leaders began without: each knows up to `SEARCH_SLICES_MAX` slices, some 20 MB. The next
-/// one waits.
+/// The most logs that a shard backfills at once. Each keeps up to `SEARCH_SLICES_MAX` slice headers, about 20 MB.
 pub(in crate::remote_wal) const MAX_CONCURRENT_BACKFILLS: usize = 2;
 
-/// What is known of missing records while they come back.
+/// The progress and the consumer cache of one backfill.
 #[derive(Default)]
 pub(in crate::remote_wal) struct Backfill {
-    /// Slices up to where the disk begins, in their order. None until they were looked for.
+    /// The missing slices up to the first local segment, in offset order. Empty until the first scan has finished.
     slices: Vec<PlacedSlice>,
-    /// The oldest one that is back.
-    oldest: Option<PlacedSlice>,
-    /// What consumers asked for, the latest last.
-    held: VecDeque<Piece>,
-    /// Something is being read for consumers.
+    /// The oldest slice that has been restored.
+    oldest_restored: Option<PlacedSlice>,
+    /// The slices that were read for consumers, oldest entry first.
+    cache: VecDeque<SliceBatches>,
+    /// Whether a read for consumers is in flight.
     is_reading: bool,
 }
 
-/// Batches of a slice, up to where the next one begins.
-struct Piece {
+/// The batches of a slice, up to the base offset of the next slice.
+struct SliceBatches {
     offsets: Range<Offset>,
     bytes: Bytes,
 }
 
 impl Backfill {
-    /// How many of the first of these slices have no more than so many bytes together: at least one, if there is any.
+    /// Counts the leading slices that fit into `bytes_max`. The first slice always counts.
     fn count_within<'a>(slices: impl Iterator<Item = &'a PlacedSlice>, bytes_max: usize) -> usize {
         let mut bytes = 0;
         let fits = |slice: &&PlacedSlice| {
             let is_first = bytes == 0;
-            bytes += usize::try_from(slice.header.raw_length).expect("32 bits fit");
+            bytes += usize::try_from(slice.header.raw_length).expect("a u32 fits into usize");
             is_first || bytes <= bytes_max
         };
         slices.take_while(fits).count()
     }
 
-    /// The slice that holds an offset and some that follow, and where these end; `None` if that is not known.
-    fn around(&self, offset: Offset, end: Offset) -> Option<(Vec<PlacedSlice>, Offset)> {
-        let behind = self.slices.partition_point(|slice| slice.header.base <= offset);
-        let rest = &self.slices[behind.checked_sub(1)?..];
-        let count = Self::count_within(rest.iter().take(READ_AHEAD_SLICES), OLDER_READ_BYTES);
+    /// Returns the slice that holds `offset`, a few that follow it, and their end offset. Returns `None` if no scan
+    /// has found that slice yet.
+    fn slices_from(&self, offset: Offset, end: Offset) -> Option<(Vec<PlacedSlice>, Offset)> {
+        let next_index = self.slices.partition_point(|slice| slice.header.base <= offset);
+        let rest = &self.slices[next_index.checked_sub(1)?..];
+        let count = Self::count_within(rest.iter().take(READ_AHEAD_SLICES), MAX_CACHE_FILL_BYTES);
         Some((rest[..count].to_vec(), rest.get(count).map_or(end, |next| next.header.base)))
     }
 
-    fn hold(&mut self, pieces: Vec<Piece>) {
-        self.held.extend(pieces);
-        let mut bytes: usize = self.held.iter().map(|piece| piece.bytes.len()).sum();
-        while bytes > OLDER_HELD_BYTES && self.held.len() > 1 {
-            bytes -= self.held.pop_front().map_or(0, |piece| piece.bytes.len());
+    fn add_to_cache(&mut self, slice_batches: Vec<SliceBatches>) {
+        self.cache.extend(slice_batches);
+        let mut bytes: usize = self.cache.iter().map(|batches| batches.bytes.len()).sum();
+        while bytes > MAX_CACHE_BYTES && self.cache.len() > 1 {
+            bytes -= self.cache.pop_front().map_or(0, |batches| batches.bytes.len());
         }
     }
 }
@@ -118,7 +120,7 @@ struct BackfillTask {
 
 impl BackfillTask {
     async fn run(self) {
-        let mut backoff = Backoff::new(OLDER_RETRY, OLDER_RETRY_MAX);
+        let mut backoff = Backoff::new(INITIAL_RETRY_BACKOFF, MAX_RETRY_BACKOFF);
         while let Err(error) = self.restore().await {
             if !self.is_leader() {
                 break;
@@ -129,7 +131,7 @@ impl BackfillTask {
             let until = now() + backoff.next_delay();
             // Sleep in short steps, so that the next leadership on this broker can start its own backfill promptly.
             while self.is_leader() && now() < until {
-                sleep(OLDER_RETRY).await;
+                sleep(INITIAL_RETRY_BACKOFF).await;
             }
         }
         self.state.backfill.take();
@@ -167,16 +169,16 @@ impl BackfillTask {
             self.partition.notify_readers();
             while let Some(slices) = self.next_segment().filter(|_| log.lacks_older()) {
                 let count = slices.len();
-                let pieces = read_pieces(&self.wal, slices, log.kept_from()).await?;
+                let slice_batches = read_slices(&self.wal, slices, log.kept_from()).await?;
                 self.check_leader()?;
                 if !log.lacks_older() {
                     // Retention deleted these records during the read.
                     break;
                 }
-                log.put_before(pieces.into_iter().map(|piece| piece.bytes).collect()).await?;
+                log.put_before(slice_batches.into_iter().map(|batches| batches.bytes).collect()).await?;
                 if let Some(backfill) = self.state.backfill.borrow_mut().as_mut() {
                     let remaining = backfill.slices.len() - count;
-                    backfill.oldest = backfill.slices.drain(remaining..).next();
+                    backfill.oldest_restored = backfill.slices.drain(remaining..).next();
                 }
             }
         }
@@ -188,11 +190,13 @@ impl BackfillTask {
     /// offset at which the log now starts.
     async fn scan(&self) -> Result<(Vec<PlacedSlice>, Option<Offset>), WalRecoveryError> {
         let (key, from, below) = (self.partition.key(), self.partition.log().start(), self.partition.log().kept_from());
-        let runs =
-            self.wal.replicas.with_image(|image| image.partition(&key).map(|record| runs_below(&record.runs, below)));
+        let runs = self
+            .wal
+            .replicas
+            .with_image(|image| image.partition(&key).map(|record| wal_epochs_below(&record.runs, below)));
         let reached = self.state.backfill.borrow().as_ref().and_then(|backfill| {
-            let oldest = backfill.oldest.as_ref().filter(|slice| slice.header.base == below)?;
-            Some(oldest.object.key.clone())
+            let oldest_restored = backfill.oldest_restored.as_ref().filter(|slice| slice.header.base == below)?;
+            Some(oldest_restored.object.key.clone())
         });
         let request = |reply| {
             let (runs, part, missing) = (runs.unwrap_or_default(), HistoryPart::Newest, Missing::Older);
@@ -207,7 +211,7 @@ impl BackfillTask {
         let segment_bytes = usize::try_from(self.partition.settings().segment_bytes).unwrap_or(usize::MAX);
         let backfill = self.state.backfill.borrow();
         let slices = &backfill.as_ref()?.slices;
-        let count = Backfill::count_within(slices.iter().rev(), segment_bytes.min(OLDER_SEGMENT_BYTES));
+        let count = Backfill::count_within(slices.iter().rev(), segment_bytes.min(MAX_SEGMENT_BYTES));
         (count > 0).then(|| slices[slices.len() - count..].to_vec())
     }
 }
@@ -217,28 +221,28 @@ pub(in crate::remote_wal) fn read(
     wal: &Rc<RemoteWal>,
     partition: &Rc<Partition>,
     row: usize,
-    mut wanted: ReadBounds,
+    mut bounds: ReadBounds,
 ) -> ReadResult {
     let mut result = partition.empty_row(row);
     let state = wal.state(&partition.key());
     if let Some(state) = &state
         && let Some(backfill) = &*state.backfill.borrow()
     {
-        while let Some(piece) = backfill.held.iter().find(|piece| piece.offsets.contains(&wanted.from)) {
-            let Found::Batches(range, next) = select(&piece.bytes, wanted) else {
+        while let Some(batches) = backfill.cache.iter().find(|batches| batches.offsets.contains(&bounds.from)) {
+            let Found::Batches(range, next) = select(&batches.bytes, bounds) else {
                 result.is_withheld = result.records.is_empty();
                 break;
             };
-            wanted.bytes_max = wanted.bytes_max.saturating_sub(range.len());
-            wanted.at_least_one = AtLeastOne::No;
-            wanted.from = next;
-            result.records.push(piece.bytes.slice(range));
+            bounds.bytes_max = bounds.bytes_max.saturating_sub(range.len());
+            bounds.at_least_one = AtLeastOne::No;
+            bounds.from = next;
+            result.records.push(batches.bytes.slice(range));
         }
     }
     if result.records.is_empty() && !result.is_withheld {
         result.awaits_tier = true;
         if let Some(state) = state {
-            fill_cache(wal, state, partition, wanted.from);
+            fill_cache(wal, state, partition, bounds.from);
         }
     }
     result
@@ -247,20 +251,20 @@ pub(in crate::remote_wal) fn read(
 /// Starts reading the slices at `from` into the cache, and wakes the waiting consumers afterwards.
 fn fill_cache(wal: &Rc<RemoteWal>, state: Rc<PartitionWalState>, partition: &Rc<Partition>, from: Offset) {
     let found = state.backfill.borrow_mut().as_mut().filter(|backfill| !backfill.is_reading).and_then(|backfill| {
-        let found = backfill.around(from, partition.log().kept_from());
+        let found = backfill.slices_from(from, partition.log().kept_from());
         backfill.is_reading = found.is_some();
         found
     });
     let Some((slices, end)) = found else { return };
     let (wal, partition) = (wal.clone(), partition.clone());
     spawn(Class::Foreground, async move {
-        let read = read_pieces(&wal, slices, end).await.inspect_err(|error| {
+        let read = read_slices(&wal, slices, end).await.inspect_err(|error| {
             debug!(topic = partition.topic(), %error, "failed to read records from the WAL for a consumer");
         });
         let has_succeeded = read.is_ok();
         if let Some(backfill) = state.backfill.borrow_mut().as_mut() {
             backfill.is_reading = false;
-            backfill.hold(read.unwrap_or_default());
+            backfill.add_to_cache(read.unwrap_or_default());
         }
         // After a failure, consumers retry when their fetch times out.
         if has_succeeded {
@@ -270,8 +274,8 @@ fn fill_cache(wal: &Rc<RemoteWal>, state: Rc<PartitionWalState>, partition: &Rc<
     .detach();
 }
 
-/// These runs as if the log ended there. Pure.
-pub(super) fn runs_below(runs: &[Run], end: Offset) -> Vec<Run> {
+/// Returns the WAL epochs as they would be if the log ended at `end`.
+pub(super) fn wal_epochs_below(runs: &[Run], end: Offset) -> Vec<Run> {
     let mut runs: Vec<Run> = runs.iter().copied().filter(|run| run.start < end).collect();
     if let Some(last) = runs.last_mut() {
         last.end = Some(last.end.map_or(end, |known| known.min(end)));
@@ -279,25 +283,29 @@ pub(super) fn runs_below(runs: &[Run], end: Offset) -> Vec<Run> {
     runs
 }
 
-/// Reads slices that follow one another, several at once, up to an offset at which a batch ends.
-async fn read_pieces(wal: &RemoteWal, slices: Vec<PlacedSlice>, end: Offset) -> Result<Vec<Piece>, WalRecoveryError> {
+/// Reads consecutive slices concurrently, up to `end`, which must be a batch boundary.
+async fn read_slices(
+    wal: &RemoteWal,
+    slices: Vec<PlacedSlice>,
+    end: Offset,
+) -> Result<Vec<SliceBatches>, WalRecoveryError> {
     let bases: Vec<Offset> = slices.iter().map(|slice| slice.header.base).collect();
     let ends = bases.iter().copied().skip(1).chain([end]);
     let mut slices = slices.into_iter();
-    let (mut reads, mut pieces) = (VecDeque::new(), Vec::new());
+    let (mut reads, mut slice_batches) = (VecDeque::new(), Vec::new());
     for (base, end) in bases.iter().copied().zip(ends) {
-        let ahead = READ_AHEAD_SLICES - reads.len();
-        let more = slices.by_ref().take(ahead);
+        let free = READ_AHEAD_SLICES - reads.len();
+        let more = slices.by_ref().take(free);
         reads.extend(more.map(|slice| wal.slice_reader.spawn_read(slice)));
-        let read = reads.pop_front().expect("one for each slice").await;
-        let (bytes, _turn) = read?;
-        pieces.push(Piece { offsets: base..end, bytes: up_to(&bytes, end)? });
+        let read = reads.pop_front().expect("a read was started for every slice").await;
+        let (bytes, _permit) = read?;
+        slice_batches.push(SliceBatches { offsets: base..end, bytes: batches_below(&bytes, end)? });
     }
-    Ok(pieces)
+    Ok(slice_batches)
 }
 
-/// The batches of a slice up to an offset at which one ends: later leaders may have gone on from within it. Pure.
-fn up_to(bytes: &Bytes, end: Offset) -> Result<Bytes, WalRecoveryError> {
+/// Returns the batches of a slice below `end`. A later leader may have continued the log from inside the slice.
+fn batches_below(bytes: &Bytes, end: Offset) -> Result<Bytes, WalRecoveryError> {
     let last = headers(bytes).take_while(|batch| batch.header.next_offset() <= end).last();
     let last = last.filter(|batch| batch.header.next_offset() == end);
     let length = last.map(|batch| batch.position + batch.header.len);
@@ -312,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_of_a_log_that_ends_earlier_end_there() {
+    fn wal_epochs_are_clipped_to_end_offset() {
         let run = |start, end: Option<i64>| Run {
             bucket: 0,
             broker: BrokerId::new(1),
@@ -324,14 +332,14 @@ mod tests {
             end: end.map(Offset::new),
         };
         let runs = [run(0, Some(10)), run(10, None), run(30, None)];
-        let below = |end| runs_below(&runs, Offset::new(end));
+        let below = |end| wal_epochs_below(&runs, Offset::new(end));
         assert_eq!(below(20), [run(0, Some(10)), run(10, Some(20))]);
         assert_eq!(below(10), [run(0, Some(10))]);
         assert_eq!(below(40)[2], run(30, Some(40)));
     }
 
     #[test]
-    fn a_slice_is_taken_up_to_where_the_next_one_begins() {
+    fn slice_is_clipped_at_batch_boundary() {
         let (mut slice, mut ends) = (Vec::new(), Vec::new());
         for base in [10, 11, 12] {
             let mut batch = BatchBuilder::new(Compression::None);
@@ -342,7 +350,7 @@ mod tests {
             ends.push(slice.len());
         }
         let slice = Bytes::from(slice);
-        let length = |end| up_to(&slice, Offset::new(end)).map(|bytes| bytes.len()).ok();
+        let length = |end| batches_below(&slice, Offset::new(end)).map(|bytes| bytes.len()).ok();
         assert_eq!([11, 12, 13].map(length), [Some(ends[0]), Some(ends[1]), Some(ends[2])]);
         assert_eq!([10, 14].map(length), [None, None], "no batch ends there");
     }

@@ -1,11 +1,13 @@
-//! How a leader opens its run where objects acknowledge (R14, R17).
+//! Leader recovery for `remote.wal.ack=object`: restores the log from the WAL and opens a WAL epoch (R14, R17).
 //!
-//! Path: `reconcile` finds a leadership without a run → the log is cut to what the runs before say, and continued from the bucket →
-//! OpenRun → the metadata shows it, `reconcile` looks again, and the leadership begins (`run`). A broker that has nothing of the only log
-//! begins where a checkpoint says how it stood, and gets what lies before while it leads (`older`).
+//! A new leader first truncates its log to what the earlier WAL epochs hold and appends the records that it is missing.
+//! It then asks the controller to open its own WAL epoch. Once that epoch is in the metadata image, the partition is
+//! reconciled again and the leader accepts writes. A sole replica that has lost its log starts from the latest WAL
+//! checkpoint instead, and backfills the older records while it leads (see [`super::backfill`]).
 //!
-//! Invariant: where the bucket alone may say what was acknowledged, nothing is appended before the run stands in the metadata. Nothing that
-//! the bucket must hold is left out, unless an unclean election allows it; then the log is cut there, and has no hole.
+//! When the WAL is the only record of what was acknowledged, no produced batch is appended before the WAL epoch is in
+//! the metadata. Recovery never skips records that the WAL should hold, unless the election was unclean. In that case
+//! the log is truncated at the first missing record, so it never has a gap.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,7 +27,7 @@ use sakia_remote::history::Continued;
 use sakia_remote::stream_checkpoint::LogState;
 use tracing::{debug, info, warn};
 
-use super::backfill::runs_below;
+use super::backfill::wal_epochs_below;
 use crate::cluster::messages::{ControlMessage, RunPlace};
 use crate::partition::Partition;
 use crate::partition::follower::Cut;
@@ -34,38 +36,43 @@ use crate::remote_wal::messages::{CombinerMessage, HistoryOrder, HistoryPart, Mi
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
 use crate::remote_wal::slice_reader::{LostSlice, WalRecoveryError};
 
-/// How often a leader that opens its run looks whether it still leads.
-const OPENING_LOOK: Duration = Duration::from_millis(10);
+/// How often recovery checks the condition that it is waiting for.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// See `OPENING_RETRY`. Each attempt may list and read much.
-const OPENING_RETRY_MAX: Duration = Duration::from_secs(10);
+/// The longest delay between attempts to open a WAL epoch. Each attempt may list and read many objects.
+const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Pause before a leader tries again to open its run: the bucket, or the controller, did not answer. It doubles up to the longest.
-pub const OPENING_RETRY: Duration = Duration::from_millis(200);
+/// The first delay after a failed attempt to open a WAL epoch.
+pub(in crate::remote_wal) const INITIAL_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// How long an opener waits to learn what the slow store holds, before it says so and begins again.
-const STORE_PATIENCE: Duration = Duration::from_secs(10);
+/// How long an attempt waits for remote segment metadata before it fails.
+const REMOTE_METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where a log parts from what the runs say, if it ends at `end` with a record of `last_epoch`. A leadership begins where the run before
-/// it ends in the bucket, so what a log holds beyond that at an earlier epoch may be in it again, or may have been replaced. Pure.
-fn common_end(runs: &[Run], last_epoch: Option<LeaderEpoch>, end: Offset) -> Offset {
+/// Returns the offset at which a log may diverge from the WAL epochs, given its end offset and its last leader epoch.
+///
+/// A leader starts where the previous WAL epoch ends in the object store. Records of an earlier leader epoch beyond
+/// that offset may have been kept or replaced.
+fn divergence_offset(runs: &[Run], last_epoch: Option<LeaderEpoch>, end: Offset) -> Offset {
     let Some(last_epoch) = last_epoch else { return end };
     let later = runs.iter().find(|run| run.leader_epoch > last_epoch);
     later.map_or(end, |run| end.min(run.start))
 }
 
-/// How far a log that agrees with the bucket up to `at` goes on as this slice does: an epoch and an offset are one record. Where logs
-/// part does not always show in the start of a run, since one that was opened beside replicas holds what leaders before it wrote. Pure.
-fn agreed_end(epochs: &EpochCache, end: Offset, at: Offset, (epoch, next): (LeaderEpoch, Offset)) -> Offset {
+/// Returns how far a log that matches the WAL up to `at` also matches a slice of leader epoch `epoch` that ends at
+/// `next`.
+///
+/// A leader epoch and an offset identify a record. The start offsets of the WAL epochs are not enough to find a
+/// divergence, because an epoch that was opened in the middle of a leadership also holds records of earlier leaders.
+fn matching_end_offset(epochs: &EpochCache, end: Offset, at: Offset, (epoch, next): (LeaderEpoch, Offset)) -> Offset {
     if at >= end || epochs.epoch_at(at) != Some(epoch) {
         return at;
     }
-    let of_epoch = epochs.end_of(epoch, end).map_or(at, |(_, end)| end);
-    of_epoch.min(next)
+    let epoch_end = epochs.end_of(epoch, end).map_or(at, |(_, end)| end);
+    epoch_end.min(next)
 }
 
-/// Whether the same leaderships wrote two logs below an offset, as far as both remember: an epoch and an offset are one record. Pure.
-fn agree_below(one: &EpochCache, other: &EpochCache, below: Offset) -> bool {
+/// Returns whether two logs have the same leader epochs below an offset, wherever both epoch caches have an entry.
+fn epochs_match_below(one: &EpochCache, other: &EpochCache, below: Offset) -> bool {
     let starts = one.entries().iter().chain(other.entries()).map(|entry| entry.start);
     starts.filter(|start| *start < below).all(|start| match (one.epoch_at(start), other.epoch_at(start)) {
         (Some(one), Some(other)) => one == other,
@@ -87,7 +94,7 @@ pub(in crate::remote_wal) fn open_epoch_while_leading(
     }
     spawn(Class::Background, async move {
         let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
-        let opened = async { opener.begin(opener.first_batch().await?).await };
+        let opened = async { opener.open_at(opener.first_required_batch().await?).await };
         if let Err(error) = opened.await {
             let (topic, index) = (partition.topic(), partition.key().partition);
             debug!(topic, partition = %index, %error, "failed to open a WAL epoch; retrying");
@@ -109,10 +116,10 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>,
     partition.begin_recovery(&wal.replicas);
     spawn(Class::Foreground, async move {
         let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
-        let (mut last_logged, mut backoff) = (String::new(), Backoff::new(OPENING_RETRY, OPENING_RETRY_MAX));
-        while opener.goes_on() {
+        let (mut last_logged, mut backoff) = (String::new(), Backoff::new(INITIAL_RETRY_BACKOFF, MAX_RETRY_BACKOFF));
+        while opener.is_still_opening() {
             if let Err(error) = opener.open().await.map_err(|error| error.to_string()) {
-                if error != last_logged && opener.goes_on() {
+                if error != last_logged && opener.is_still_opening() {
                     warn!(
                         topic = partition.topic(), partition = %partition.key().partition, %error,
                         "failed to open a WAL epoch; the leader cannot accept writes yet"
@@ -130,25 +137,25 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>,
 }
 
 /// Asks the controller to open a WAL epoch. For an epoch that is already open, only the log start offset advances.
-pub(super) async fn request_epoch(wal: &RemoteWal, place: RunPlace, run: NewRun) -> ErrorCode {
+pub(super) async fn request_epoch(wal: &RemoteWal, position: RunPlace, epoch: NewRun) -> ErrorCode {
     let (reply, response) = oneshot();
-    let sent = wal.replicas.control.send(ControlMessage::OpenRun { place, run, reply }).await;
+    let sent = wal.replicas.control.send(ControlMessage::OpenRun { place: position, run: epoch, reply }).await;
     let code = if sent.is_ok() { response.await } else { None };
     code.unwrap_or(ErrorCode::NetworkException)
 }
 
-/// What a log holds of the time before the first run, beside the slow store.
+/// How the local records below the first WAL epoch compare with tiered storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Older {
-    /// The same, as far as both remember.
-    Agree,
-    /// Records of other leaderships.
-    Differ,
-    /// What was deleted there since.
+enum TieredPrefix {
+    /// The leader epochs match wherever both are known.
+    Matches,
+    /// The local records belong to other leader epochs.
+    Diverges,
+    /// The records have been deleted from tiered storage.
     Deleted,
 }
 
-/// A run that is being opened.
+/// Recovers a log and opens the WAL epoch of one leadership.
 struct EpochOpener<'a> {
     wal: &'a RemoteWal,
     state: &'a PartitionWalState,
@@ -157,43 +164,48 @@ struct EpochOpener<'a> {
 }
 
 impl EpochOpener<'_> {
-    /// Whether this broker still leads in this epoch, and the run is not open.
-    fn goes_on(&self) -> bool {
+    /// Returns whether this broker still leads in this leader epoch and the WAL epoch is not open yet.
+    fn is_still_opening(&self) -> bool {
         let (key, epoch) = (self.partition.key(), self.record.leader_epoch);
-        let is_open =
-            || self.wal.replicas.with_image(|image| image.partition(&key).is_some_and(|now| now.open_run().is_some()));
+        let is_open = || {
+            self.wal
+                .replicas
+                .with_image(|image| image.partition(&key).is_some_and(|record| record.open_run().is_some()))
+        };
         self.wal.replicas.leads(&key, epoch) && !self.wal.replicas.stopping.get() && !is_open()
     }
 
     async fn open(&self) -> Result<(), WalRecoveryError> {
         self.partition.wait_until_written().await;
         let start = match self.record.runs.first() {
-            None => self.first_batch().await?,
-            Some(first) => self.take_history(first.start).await?,
+            None => self.first_required_batch().await?,
+            Some(first) => self.restore_log(first.start).await?,
         };
-        self.begin(start).await
+        self.open_at(start).await
     }
 
-    /// Where the batch begins from which on the bucket is to hold the log: records may have been deleted up to the middle of one. What lies
-    /// in the slow store need not be in both.
-    async fn first_batch(&self) -> Result<Offset, WalRecoveryError> {
+    /// Returns the base offset of the first batch that the WAL must hold.
+    ///
+    /// The log start offset may lie inside that batch. Records in tiered storage need not be in the WAL as well.
+    async fn first_required_batch(&self) -> Result<Offset, WalRecoveryError> {
         let log = self.partition.log();
         let start = self.partition.lies_elsewhere().max(log.local_start());
         let read = log.read(start, log.stored(), 1, AtLeastOne::Yes).await?;
         Ok(read.base().unwrap_or(start))
     }
 
-    /// Begins the run at this offset, once there is a stream: none for as long as no bucket was reached.
-    async fn begin(&self, start: Offset) -> Result<(), WalRecoveryError> {
-        let place = self.place().await?;
+    /// Opens the WAL epoch at `start`. Waits until the broker has a sequenced WAL stream, which requires a reachable
+    /// bucket.
+    async fn open_at(&self, start: Offset) -> Result<(), WalRecoveryError> {
+        let place = self.stream_position().await?;
         self.state.is_epoch_pending.set(true);
-        let asked = self.ask(place, start).await;
+        let result = self.request_and_await_epoch(place, start).await;
         self.state.is_epoch_pending.set(false);
-        asked
+        result
     }
 
-    /// Asks for the run, and waits until the metadata shows it. Before that this leader does not have it closed (`switch_ack`).
-    async fn ask(&self, place: RunPlace, start: Offset) -> Result<(), WalRecoveryError> {
+    /// Requests the WAL epoch and waits until it is in the metadata image. The leader must not close it before then.
+    async fn request_and_await_epoch(&self, place: RunPlace, start: Offset) -> Result<(), WalRecoveryError> {
         let log = self.partition.log();
         let run = NewRun {
             key: self.partition.key(),
@@ -207,16 +219,19 @@ impl EpochOpener<'_> {
             ErrorCode::None => {}
             code => return Err(WalRecoveryError::EpochRejected(code)),
         }
-        info!(topic = self.partition.topic(), partition = %self.partition.key().partition, %start, end = %log.appended(), "a run is open");
-        while self.goes_on() {
-            sleep(OPENING_LOOK).await;
+        let (topic, index, end) = (self.partition.topic(), self.partition.key().partition, log.appended());
+        info!(topic, partition = %index, %start, %end, "opened WAL epoch");
+        while self.is_still_opening() {
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Whether the log may begin near its end, and get what lies before later. Where there are other replicas they would lack that too, and
-    /// might lead; a coordinator reads its log from the start.
-    fn may_begin_late(&self) -> bool {
+    /// Returns whether the log may start at a WAL checkpoint and backfill the older records later.
+    ///
+    /// This is not allowed with other replicas, which would also miss those records and might be elected. Neither is it
+    /// for the offsets topic, which a coordinator reads from the start.
+    fn can_start_from_checkpoint(&self) -> bool {
         let (log, topic) = (self.partition.log(), self.partition.topic());
         log.bytes() == 0
             && self.record.replicas.len() == 1
@@ -225,293 +240,307 @@ impl EpochOpener<'_> {
             && topic != OFFSETS_TOPIC
     }
 
-    fn missing(&self) -> Missing {
+    fn missing_object_policy(&self) -> Missing {
         match self.record.recovery {
             LeaderRecovery::Recovered => Missing::Awaited,
             LeaderRecovery::Recovering => Missing::GivenUp,
         }
     }
 
-    /// What the runs hold from an offset on, up to a slice that an earlier search has left out if there is one; not all of it if that is much.
-    async fn history(&self, from: Offset, before: Option<&PlacedSlice>) -> Result<Continued, WalRecoveryError> {
-        let part = if self.may_begin_late() { HistoryPart::SinceCheckpoint } else { HistoryPart::Oldest };
+    /// Scans the WAL epochs from offset `from`, up to the slice `before` if an earlier scan stopped there.
+    ///
+    /// One scan returns a limited number of slices, so the result may be partial.
+    async fn scan_wal(&self, from: Offset, before: Option<&PlacedSlice>) -> Result<Continued, WalRecoveryError> {
+        let part = if self.can_start_from_checkpoint() { HistoryPart::SinceCheckpoint } else { HistoryPart::Oldest };
         let runs = &self.record.runs;
-        let runs = before.map_or_else(|| runs.clone(), |slice| runs_below(runs, slice.header.base));
+        let runs = before.map_or_else(|| runs.clone(), |slice| wal_epochs_below(runs, slice.header.base));
         let reached = before.map(|slice| slice.object.key.clone());
-        let order = |reply| {
-            let (key, floor, missing) = (self.partition.key(), self.floor(), self.missing());
+        let request = |reply| {
+            let (key, floor, missing) = (self.partition.key(), self.stream_floor(), self.missing_object_policy());
             CombinerMessage::History(HistoryOrder { key, runs, floor, from, part, reached, missing, reply })
         };
-        self.unless_over(self.wal.slice_reader.request(order)).await??.map_err(WalRecoveryError::Scan)
+        self.while_opening(self.wal.slice_reader.request(request)).await??.map_err(WalRecoveryError::Scan)
     }
 
-    /// Makes the log what the runs hold: what later leaders did not build on is cut, what lacks is taken. Gives the end of the last run,
-    /// where the new one starts; a tail of the same leadership behind it stays, and is put first.
-    async fn take_history(&self, first: Offset) -> Result<Offset, WalRecoveryError> {
+    /// Makes the log match the WAL epochs: truncates what later leaders replaced and appends what is missing.
+    ///
+    /// Returns the end offset of the last WAL epoch, where the new one starts. Records of that epoch's leader beyond
+    /// this offset are kept, and are the first to be uploaded.
+    async fn restore_log(&self, first: Offset) -> Result<Offset, WalRecoveryError> {
         let log = self.partition.log();
-        // Below this nobody reads any more, whatever the log holds there.
+        // Records below this offset are no longer readable, so they need not match.
         let floor = first.max(self.record.log_start).max(log.start());
-        let mut at = common_end(&self.record.runs, log.latest_epoch(), log.appended()).max(floor);
-        let older = self.compare_older(first).await?;
-        if at > log.appended() || older == Older::Differ {
-            at = self.begin_anew(at).await?;
+        let mut at = divergence_offset(&self.record.runs, log.latest_epoch(), log.appended()).max(floor);
+        let prefix = self.compare_tiered_prefix(first).await?;
+        if at > log.appended() || prefix == TieredPrefix::Diverges {
+            at = self.reset_log(at).await?;
         }
-        // What was deleted stays deleted, whichever leader said so.
-        let deleted = if older == Older::Deleted { first } else { Offset::ZERO };
+        // Deleted records stay deleted, whichever leader deleted them.
+        let deleted = if prefix == TieredPrefix::Deleted { first } else { Offset::ZERO };
         let mut log_start = log.start().max(self.record.log_start).max(deleted);
-        // Of a long log, where the next searches end, the first one last.
+        // For a log that takes several scans, this stack holds the slices at which the remaining scans end.
         let mut marks = Vec::new();
-        // Where the new run starts, and up to where the log is right.
+        // The new WAL epoch starts at `start`, and the log matches the WAL up to `end`.
         let (start, end) = loop {
             let before = marks.pop();
-            let found = match self.history(at, before.as_ref()).await {
+            let found = match self.scan_wal(at, before.as_ref()).await {
                 Ok(found) if found.hole.is_none() => found,
-                // What the bucket lacks may be in the slow store.
-                lacking => match self.begin_behind_newest(at).await? {
+                // Tiered storage may hold the records that the WAL is missing.
+                incomplete => match self.reset_after_newest_remote_segment(at).await? {
                     Some(further) => {
                         at = further;
                         continue;
                     }
-                    None => lacking?,
+                    None => incomplete?,
                 },
             };
-            if let Some(stood) = found.stood.as_ref().filter(|_| found.begin.is_none()) {
-                at = self.begin_late(stood).await?;
+            if let Some(checkpoint) = found.stood.as_ref().filter(|_| found.begin.is_none()) {
+                at = self.reset_to_checkpoint(checkpoint).await?;
             }
             if before.is_some() && found.begin.is_some() {
-                // Only a search of everything tells what was deleted from what is missing.
+                // Only a scan of the whole range can distinguish deleted records from missing ones.
                 marks.clear();
                 continue;
             }
             if let Some(begin) = found.begin {
-                at = self.begin_anew(begin).await?;
+                at = self.reset_log(begin).await?;
                 if at > begin {
-                    // Behind a segment of the slow store: less of the bucket is needed.
+                    // The log now starts after a remote segment, so a shorter scan is enough.
                     continue;
                 }
             }
             marks.extend(found.marks);
             log_start = found.slices.iter().map(|slice| slice.header.log_start).fold(log_start, Offset::max);
-            let (taken, lost) = self.take_slices(found.slices, at).await?;
-            at = taken;
+            let (matched, lost) = self.apply_slices(found.slices, at).await?;
+            at = matched;
             let hole = match lost {
                 None => found.hole,
                 Some(lost) => {
-                    if let Some(further) = self.begin_behind_newest(at).await? {
+                    if let Some(further) = self.reset_after_newest_remote_segment(at).await? {
                         at = further;
                         continue;
                     }
-                    self.missing().accept(|| lost.error.to_string()).map_err(WalRecoveryError::Scan)?;
+                    self.missing_object_policy().accept(|| lost.error.to_string()).map_err(WalRecoveryError::Scan)?;
                     Some(lost.offsets)
                 }
             };
             match hole {
-                // There may have been more than one search holds.
+                // The scan may have reached its limit on slices.
                 None if at < found.end || before.is_some() => {}
                 None => break (found.end, found.end),
                 Some(_) if before.is_some() => marks.clear(),
                 Some(hole) if log.start() < log.appended() => {
-                    self.tell_lost(at, found.end);
+                    self.log_data_loss(at, found.end);
                     break (hole.from, at);
                 }
                 Some(hole) => {
-                    // There is nothing that could end before it: the log begins behind it.
-                    self.tell_lost(at, hole.to);
+                    // The log holds no records before the gap, so it starts after the gap.
+                    self.log_data_loss(at, hole.to);
                     self.truncate(Cut::Anew(hole.to), None).await?;
                     at = hole.to;
                 }
             }
         };
-        let is_foreign = log.latest_epoch() < self.record.runs.last().map(|run| run.leader_epoch);
-        if is_foreign {
-            self.part(end).await?;
+        let has_stale_tail = log.latest_epoch() < self.record.runs.last().map(|run| run.leader_epoch);
+        if has_stale_tail {
+            self.truncate_to(end).await?;
         }
-        // Consumers may have read up to here: they are served what is stored.
+        // Consumers may already have read up to `end`, and only written records are served.
         while log.stored() < end {
-            self.check()?;
-            sleep(OPENING_LOOK).await;
+            self.check_still_opening()?;
+            sleep(POLL_INTERVAL).await;
         }
         log.advance_start(log_start.min(log.stored()));
         match self.record.recovery {
             LeaderRecovery::Recovered => Ok(start),
-            // What the bucket lacks may begin before the log does.
-            LeaderRecovery::Recovering => Ok(start.max(self.first_batch().await?)),
+            // The gap in the WAL may begin below the start of the log.
+            LeaderRecovery::Recovering => Ok(start.max(self.first_required_batch().await?)),
         }
     }
 
-    /// Has the log, which agrees with the runs up to `at`, go on as these slices do. Gives up to where it agrees then, and the first slice that
-    /// it lacks and the bucket has lost.
-    async fn take_slices(
+    /// Continues the log, which matches the WAL up to `at`, with `slices`.
+    ///
+    /// Returns the offset up to which the log matches afterwards, and the first required slice that is lost.
+    async fn apply_slices(
         &self,
         mut slices: Vec<PlacedSlice>,
         mut at: Offset,
     ) -> Result<(Offset, Option<LostSlice>), WalRecoveryError> {
         let log = self.partition.log();
-        let lacked = slices.iter().position(|slice| {
+        let first_missing = slices.iter().position(|slice| {
             let (epoch, next) = (slice.header.leader_epoch, slice.header.next);
-            at = log.with_epochs(|epochs| agreed_end(epochs, log.appended(), at, (epoch, next)));
+            at = log.with_epochs(|epochs| matching_end_offset(epochs, log.appended(), at, (epoch, next)));
             at < next
         });
-        let Some(first) = lacked else { return Ok((at, None)) };
-        self.part(at).await?;
+        let Some(first) = first_missing else { return Ok((at, None)) };
+        self.truncate_to(at).await?;
         let slices = slices.split_off(first);
         let base = slices[0].header.base;
         if log.bytes() == 0 && base < at && log.start() == log.local_start() {
-            // It was to begin within a batch. Behind a segment of the slow store it begins with one.
+            // The empty log would start inside a batch. This cannot happen after a remote segment.
             self.truncate(Cut::Anew(base), None).await?;
         }
-        let end = slices.last().expect("the first one that lacks is in it").header.next;
-        let lost = self.wal.slice_reader.append_slices(self.partition, slices, &|| self.check()).await?;
+        let end = slices.last().expect("the first missing slice is in the list").header.next;
+        let lost = self.wal.slice_reader.append_slices(self.partition, slices, &|| self.check_still_opening()).await?;
         Ok((if lost.is_some() { log.appended() } else { end }, lost))
     }
 
-    /// Gives up what the log holds from `at` on.
-    async fn part(&self, at: Offset) -> Result<(), WalRecoveryError> {
+    /// Discards the records at and above `at`.
+    async fn truncate_to(&self, at: Offset) -> Result<(), WalRecoveryError> {
         let log = self.partition.log();
         if at < log.appended() {
             self.truncate(Cut::To(at), None).await?;
         }
         if log.appended() < at {
-            // The log started within a batch, which is gone as a whole.
+            // The log started inside a batch, and truncation removed that whole batch.
             self.truncate(Cut::Anew(at), None).await?;
         }
         Ok(())
     }
 
-    /// Gives up what the log holds, and goes on at this offset; or behind the segment of the slow store that holds what lies before. Gives
-    /// where.
-    async fn begin_anew(&self, at: Offset) -> Result<Offset, WalRecoveryError> {
+    /// Discards the whole log and restarts it at `at`, or after the remote segment that holds the preceding record.
+    ///
+    /// Returns the new log end offset.
+    async fn reset_log(&self, at: Offset) -> Result<Offset, WalRecoveryError> {
         let start = self.partition.log().start().max(self.record.log_start);
-        let mut initial_state = self.behind_store(start, at).await?;
-        if let Some(anew) = &mut initial_state {
-            // An unclean election may have left something of that segment out.
-            let latest = anew.epochs.latest().map(|latest| latest.epoch);
-            let common = common_end(&self.record.runs, latest, anew.at).max(at);
-            if common < anew.at {
-                anew.epochs.cut_end(common);
-                (anew.at, anew.producers) = (common, None);
+        let mut initial_state = self.tiered_initial_state(start, at).await?;
+        if let Some(reset) = &mut initial_state {
+            // An unclean election may have discarded the end of that segment.
+            let latest = reset.epochs.latest().map(|latest| latest.epoch);
+            let common = divergence_offset(&self.record.runs, latest, reset.at).max(at);
+            if common < reset.at {
+                reset.epochs.cut_end(common);
+                (reset.at, reset.producers) = (common, None);
             }
         }
-        let at = initial_state.as_ref().map_or(at, |anew| anew.at);
+        let at = initial_state.as_ref().map_or(at, |reset| reset.at);
         self.truncate(Cut::Anew(at), initial_state).await?;
         Ok(at)
     }
 
-    /// Goes on where a log ended that stood so. Gives where.
-    async fn begin_late(&self, stood: &LogState) -> Result<Offset, WalRecoveryError> {
+    /// Restarts the log in the state that a WAL checkpoint recorded, and returns the new log end offset.
+    async fn reset_to_checkpoint(&self, checkpoint: &LogState) -> Result<Offset, WalRecoveryError> {
         let log = self.partition.log();
-        let producers = snapshot::decode(&stood.producers, stood.end)
+        let producers = snapshot::decode(&checkpoint.producers, checkpoint.end)
             .map_err(|error| WalRecoveryError::CorruptCheckpoint(error.into()))?;
-        let epochs = stood.epochs.iter().copied().collect();
-        let start = log.start().max(self.record.log_start).max(stood.start);
+        let epochs = checkpoint.epochs.iter().copied().collect();
+        let start = log.start().max(self.record.log_start).max(checkpoint.start);
         log.expect_older(start).await?;
-        let anew = Anew { at: stood.end, start, epochs, producers: Some(producers) };
-        self.truncate(Cut::Anew(stood.end), Some(Box::new(anew))).await?;
-        Ok(stood.end)
+        let reset = Anew { at: checkpoint.end, start, epochs, producers: Some(producers) };
+        self.truncate(Cut::Anew(checkpoint.end), Some(Box::new(reset))).await?;
+        Ok(checkpoint.end)
     }
 
-    /// What a log needs to go on at this offset or a little behind it, if older records are in the slow store.
-    async fn behind_store(&self, start: Offset, at: Offset) -> Result<Option<Box<Anew>>, WalRecoveryError> {
+    /// Returns the state that the log needs to start at or shortly after `at`, if older records are in tiered storage.
+    async fn tiered_initial_state(&self, start: Offset, at: Offset) -> Result<Option<Box<Anew>>, WalRecoveryError> {
         if !self.partition.is_tiered() {
             return Ok(None);
         }
-        let found = self.of_store(|| match self.partition.begin_behind_tier(start, at) {
+        let found = self.await_remote_metadata(|| match self.partition.begin_behind_tier(start, at) {
             RemoteAuxState::NotTiered => Some(None),
-            RemoteAuxState::Ready(anew) => Some(Some(anew)),
+            RemoteAuxState::Ready(reset) => Some(Some(reset)),
             RemoteAuxState::Pending => None,
         });
         match found.await? {
             Some(found) => Ok(found),
-            // Retention has emptied it up to here.
+            // Retention has deleted all remote segments below this offset.
             None if self.wal.tiered.is_deleted_below(self.partition, at) => Ok(None),
             None => Err(WalRecoveryError::RemoteSegmentUnknown(at)),
         }
     }
 
-    /// What is learned of the slow store, if that is within a while.
-    async fn of_store<T>(&self, learned: impl Fn() -> Option<T>) -> Result<Option<T>, WalRecoveryError> {
-        let until = now() + STORE_PATIENCE;
+    /// Polls `query` until it returns a value. Returns `None` after [`REMOTE_METADATA_TIMEOUT`].
+    async fn await_remote_metadata<T>(&self, query: impl Fn() -> Option<T>) -> Result<Option<T>, WalRecoveryError> {
+        let until = now() + REMOTE_METADATA_TIMEOUT;
         loop {
-            let answer = learned();
-            if answer.is_some() || now() >= until {
-                return Ok(answer);
+            let result = query();
+            if result.is_some() || now() >= until {
+                return Ok(result);
             }
-            sleep(OPENING_LOOK).await;
-            self.check()?;
+            sleep(POLL_INTERVAL).await;
+            self.check_still_opening()?;
         }
     }
 
-    /// Goes on behind the newest segment of the slow store if that reaches further than `at`.
-    async fn begin_behind_newest(&self, at: Offset) -> Result<Option<Offset>, WalRecoveryError> {
+    /// Restarts the log after the newest remote segment if that ends above `at`, and returns the new log end offset.
+    async fn reset_after_newest_remote_segment(&self, at: Offset) -> Result<Option<Offset>, WalRecoveryError> {
         let Some((latest, next)) = self.wal.tiered.newest_segment_end(self.partition) else { return Ok(None) };
-        let end = common_end(&self.record.runs, latest, next);
-        if end <= at { Ok(None) } else { self.begin_anew(end).await.map(Some) }
+        let end = divergence_offset(&self.record.runs, latest, next);
+        if end <= at { Ok(None) } else { self.reset_log(end).await.map(Some) }
     }
 
-    /// Compares what the log holds below an offset with what the slow store does. Where the bucket took over from replicas it says nothing of
-    /// earlier leaderships, and this replica may not have followed them.
-    async fn compare_older(&self, below: Offset) -> Result<Older, WalRecoveryError> {
+    /// Compares the local records below an offset with tiered storage.
+    ///
+    /// If the topic was switched to `remote.wal.ack=object`, the WAL says nothing about earlier leader epochs, and this
+    /// replica may have diverged during them.
+    async fn compare_tiered_prefix(&self, below: Offset) -> Result<TieredPrefix, WalRecoveryError> {
         let log = self.partition.log();
         if below <= log.start().max(self.record.log_start) || !self.partition.is_tiered() {
-            return Ok(Older::Agree);
+            return Ok(TieredPrefix::Matches);
         }
         if log.latest_epoch() >= self.record.runs.first().map(|run| run.leader_epoch) {
-            // Whoever has a record of the first of these leaderships followed it, and agrees with it below: the store may be away.
-            let is_known = self.of_store(|| self.partition.is_remote_metadata_loaded().then_some(()));
+            // A replica with a record of the first WAL epoch followed that leader and matches it below. No remote
+            // segment has to be read, so this works while tiered storage is unavailable.
+            let is_known = self.await_remote_metadata(|| self.partition.is_remote_metadata_loaded().then_some(()));
             is_known.await?.ok_or(WalRecoveryError::RemoteMetadataIncomplete)?;
             return Ok(if self.wal.tiered.is_deleted_below(self.partition, below) {
-                Older::Deleted
+                TieredPrefix::Deleted
             } else {
-                Older::Agree
+                TieredPrefix::Matches
             });
         }
-        let anew = self.behind_store(log.start(), below).await?;
-        Ok(match anew {
-            None => Older::Deleted,
-            Some(anew) if log.with_epochs(|own| agree_below(own, &anew.epochs, below)) => Older::Agree,
-            Some(_) => Older::Differ,
+        let reset = self.tiered_initial_state(log.start(), below).await?;
+        Ok(match reset {
+            None => TieredPrefix::Deleted,
+            Some(reset) if log.with_epochs(|own| epochs_match_below(own, &reset.epochs, below)) => {
+                TieredPrefix::Matches
+            }
+            Some(_) => TieredPrefix::Diverges,
         })
     }
 
-    fn tell_lost(&self, from: Offset, to: Offset) {
+    fn log_data_loss(&self, from: Offset, to: Offset) {
         let (topic, key) = (self.partition.topic(), self.partition.key());
-        warn!(topic, partition = %key.partition, %from, %to, "elected uncleanly: the bucket lacks these records, they are lost");
+        warn!(topic, partition = %key.partition, %from, %to, "unclean election: records are missing from the WAL and are lost");
     }
 
-    async fn truncate(&self, cut: Cut, initial_state: Option<Box<Anew>>) -> Result<(), WalRecoveryError> {
+    async fn truncate(&self, truncation: Cut, initial_state: Option<Box<Anew>>) -> Result<(), WalRecoveryError> {
         let (log, topic, key) = (self.partition.log(), self.partition.topic(), self.partition.key());
-        if matches!(cut, Cut::To(_)) && is_planted(Planted::ForeignTailKept) {
+        if matches!(truncation, Cut::To(_)) && is_planted(Planted::ForeignTailKept) {
             return Ok(());
         }
-        info!(topic, partition = %key.partition, end = %log.appended(), ?cut, "cutting to what the bucket holds");
-        Ok(self.partition.truncate_for_recovery(&self.wal.replicas, cut, initial_state).await?)
+        info!(topic, partition = %key.partition, end = %log.appended(), ?truncation, "truncating log to match the WAL");
+        Ok(self.partition.truncate_for_recovery(&self.wal.replicas, truncation, initial_state).await?)
     }
 
-    fn check(&self) -> Result<(), WalRecoveryError> {
-        if self.goes_on() { Ok(()) } else { Err(WalRecoveryError::NotLeader) }
+    fn check_still_opening(&self) -> Result<(), WalRecoveryError> {
+        if self.is_still_opening() { Ok(()) } else { Err(WalRecoveryError::NotLeader) }
     }
 
-    /// Below which number objects of the last run's stream may be deleted.
-    fn floor(&self) -> u64 {
+    /// Returns the sequence number below which objects of the last WAL epoch's stream may have been deleted (R16).
+    fn stream_floor(&self) -> u64 {
         let stream = self.record.runs.last().map(|run| (run.broker, run.broker_epoch));
         self.wal.replicas.with_image(|image| stream.and_then(|stream| image.floors.get(&stream)).copied().unwrap_or(0))
     }
 
-    async fn place(&self) -> Result<RunPlace, WalRecoveryError> {
-        // Ranges of this generation are the run's; those of earlier ones are not.
+    /// Returns the position in this broker's sequenced WAL stream at which the new WAL epoch begins.
+    async fn stream_position(&self) -> Result<RunPlace, WalRecoveryError> {
+        // Only ranges of the current or a later generation belong to the new WAL epoch.
         let (key, before) = (self.partition.key(), self.partition.generation().saturating_sub(1));
-        let asked = self.wal.slice_reader.request(|reply| CombinerMessage::BeginRun { key, generation: before, reply });
-        self.unless_over(asked).await?
+        let request =
+            self.wal.slice_reader.request(|reply| CombinerMessage::BeginRun { key, generation: before, reply });
+        self.while_opening(request).await?
     }
 
-    async fn unless_over<T>(&self, asked: impl Future<Output = T>) -> Result<T, WalRecoveryError> {
-        let over = async {
-            while self.goes_on() {
-                sleep(OPENING_RETRY / 4).await;
+    /// Awaits `future`, or fails as soon as the WAL epoch no longer has to be opened.
+    async fn while_opening<T>(&self, future: impl Future<Output = T>) -> Result<T, WalRecoveryError> {
+        let ended = async {
+            while self.is_still_opening() {
+                sleep(INITIAL_RETRY_BACKOFF / 4).await;
             }
         };
-        match either(asked, over).await {
-            Either::Left(answer) => Ok(answer),
+        match either(future, ended).await {
+            Either::Left(result) => Ok(result),
             Either::Right(()) => Err(WalRecoveryError::NotLeader),
         }
     }
@@ -524,31 +553,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_goes_on_as_the_bucket_does_until_their_epochs_part() {
+    fn log_matches_wal_until_leader_epochs_diverge() {
         let epochs = EpochCache::of(&[(1, 0), (2, 40)]);
-        let agreed = |at, epoch, next| {
-            agreed_end(&epochs, Offset::new(50), Offset::new(at), (LeaderEpoch::new(epoch), Offset::new(next))).get()
+        let matching = |at, epoch, next| {
+            matching_end_offset(&epochs, Offset::new(50), Offset::new(at), (LeaderEpoch::new(epoch), Offset::new(next)))
+                .get()
         };
-        assert_eq!(agreed(10, 1, 30), 30);
-        assert_eq!(agreed(10, 1, 45), 40, "another leader went on from there");
-        assert_eq!(agreed(40, 1, 45), 40);
-        assert_eq!(agreed(40, 2, 90), 50, "it lacks the rest");
-        assert_eq!(agreed(50, 2, 90), 50);
+        assert_eq!(matching(10, 1, 30), 30);
+        assert_eq!(matching(10, 1, 45), 40, "another leader continued from offset 40");
+        assert_eq!(matching(40, 1, 45), 40);
+        assert_eq!(matching(40, 2, 90), 50, "the log is missing the rest");
+        assert_eq!(matching(50, 2, 90), 50);
     }
 
     #[test]
-    fn logs_agree_where_the_same_leaders_wrote_them() {
-        let agree = |one, other, below| agree_below(&EpochCache::of(one), &EpochCache::of(other), Offset::new(below));
-        assert!(agree(&[(1, 0), (2, 80)], &[(1, 0), (2, 80)], 100));
-        assert!(!agree(&[(1, 0)], &[(1, 0), (2, 80)], 100), "another leader went on from 80");
-        assert!(agree(&[(1, 0)], &[(1, 0), (2, 80)], 80));
-        assert!(!agree(&[(1, 0), (2, 70)], &[(1, 0), (2, 80)], 100));
-        assert!(agree(&[(2, 90)], &[(1, 0), (2, 80)], 100), "what lay before was forgotten");
-        assert!(agree(&[], &[(1, 0)], 100));
+    fn logs_match_where_leader_epochs_match() {
+        let matches =
+            |one, other, below| epochs_match_below(&EpochCache::of(one), &EpochCache::of(other), Offset::new(below));
+        assert!(matches(&[(1, 0), (2, 80)], &[(1, 0), (2, 80)], 100));
+        assert!(!matches(&[(1, 0)], &[(1, 0), (2, 80)], 100), "another leader continued from offset 80");
+        assert!(matches(&[(1, 0)], &[(1, 0), (2, 80)], 80));
+        assert!(!matches(&[(1, 0), (2, 70)], &[(1, 0), (2, 80)], 100));
+        assert!(matches(&[(2, 90)], &[(1, 0), (2, 80)], 100), "earlier leader epochs are no longer cached");
+        assert!(matches(&[], &[(1, 0)], 100));
     }
 
     #[test]
-    fn a_log_is_cut_where_the_first_leader_that_it_did_not_follow_began() {
+    fn log_diverges_at_first_wal_epoch_it_did_not_follow() {
         let run = |epoch, start| Run {
             bucket: 0,
             broker: BrokerId::new(1),
@@ -560,11 +591,12 @@ mod tests {
             end: None,
         };
         let runs = [run(0, 0), run(3, 10), run(5, 25)];
-        let cut = |epoch: i32, end| common_end(&runs, Some(LeaderEpoch::new(epoch)), Offset::new(end)).get();
-        assert_eq!(cut(0, 8), 8, "it lacks something");
-        assert_eq!(cut(0, 14), 10, "another leader wrote from 10 on");
-        assert_eq!(cut(3, 40), 25);
-        assert_eq!(cut(5, 40), 40, "a tail of the last leadership stays, and is put first");
-        assert_eq!(common_end(&runs, None, Offset::new(7)), Offset::new(7), "an empty log");
+        let diverges_at =
+            |epoch: i32, end| divergence_offset(&runs, Some(LeaderEpoch::new(epoch)), Offset::new(end)).get();
+        assert_eq!(diverges_at(0, 8), 8, "the log is only behind");
+        assert_eq!(diverges_at(0, 14), 10, "another leader continued from offset 10");
+        assert_eq!(diverges_at(3, 40), 25);
+        assert_eq!(diverges_at(5, 40), 40, "records of the last leader epoch are kept");
+        assert_eq!(divergence_offset(&runs, None, Offset::new(7)), Offset::new(7), "an empty log");
     }
 }
