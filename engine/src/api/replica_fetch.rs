@@ -17,9 +17,9 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::{FetchReplica, FetchView};
 use sakia_protocol::ids::{Offset, PartitionIndex, PartitionKey};
 use sakia_protocol::topic_ref::TopicRef;
-use sakia_remote::wal_tag::{ReplyMode, RowState, WalRequest, WalResponse};
+use sakia_remote::wal_tag::{ReplyMode, RowState, WalRequest, WalResponse, WalTagError};
 use sakia_remote::{ObjectReference, ReferencedObject};
-use sakia_replication::fetch_table::{FetchRow, FetchTable};
+use sakia_replication::fetch_table::{FetchRow, FetchTable, TableError};
 use sakia_replication::read_ahead::{Reach, Through};
 
 use super::ApiContext;
@@ -29,6 +29,19 @@ use crate::replica_manager::messages::Reader;
 
 /// A new high watermark alone answers a follower's fetch after this wait (R9).
 const HIGH_WATERMARK_WAKE: Duration = Duration::from_millis(5);
+
+/// Why a follower's fetch request is invalid. The connection is closed.
+#[derive(Debug, thiserror::Error)]
+enum InvalidReplicaFetch {
+    #[error("the remote WAL field is missing")]
+    MissingWalField,
+    #[error(transparent)]
+    InvalidWalField(#[from] WalTagError),
+    #[error("a partition entry has no topic id, or has a negative partition index or fetch offset")]
+    InvalidPartitionEntry,
+    #[error(transparent)]
+    Session(#[from] TableError),
+}
 
 pub(super) async fn answer(
     context: Rc<ApiContext>,
@@ -41,7 +54,7 @@ pub(super) async fn answer(
     let mut table = state.take();
     let wanted = match wanted(view, &mut table) {
         Ok(wanted) => wanted,
-        Err(why) => return Response::Close(format!("bad Fetch of replica {}: {why}", replica.id)),
+        Err(error) => return Response::Close(format!("invalid Fetch request from replica {}: {error}", replica.id)),
     };
     fetching.reads = reads(&table, fetching.bytes_max);
     let reader = ReplicaReader {
@@ -71,13 +84,13 @@ pub(super) async fn answer(
 }
 
 /// What the request wants of all partitions; what it says of each goes into the table.
-fn wanted(view: &FetchView, table: &mut FetchTable) -> Result<WalRequest, String> {
-    let field = view.private_field().ok_or("it lacks the object path field")?;
-    let wanted = WalRequest::decode(&field).map_err(|error| error.to_string())?;
+fn wanted(view: &FetchView, table: &mut FetchTable) -> Result<WalRequest, InvalidReplicaFetch> {
+    let field = view.private_field().ok_or(InvalidReplicaFetch::MissingWalField)?;
+    let wanted = WalRequest::decode(&field)?;
     if view.partition_count() > 0 {
-        *table = FetchTable::begin(rows(view).ok_or("a partition or an offset does not exist")?, wanted.place.number);
+        *table = FetchTable::begin(rows(view).ok_or(InvalidReplicaFetch::InvalidPartitionEntry)?, wanted.place.number);
     }
-    table.take(wanted.place.number, &wanted.changes).map_err(|error| error.to_string())?;
+    table.take(wanted.place.number, &wanted.changes)?;
     Ok(wanted)
 }
 

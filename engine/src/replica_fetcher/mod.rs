@@ -14,10 +14,9 @@ mod table;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
 
 use sakia_io::sync::notify::Wake;
-use sakia_io::{Class, Moment, Sender, spawn};
+use sakia_io::{Backoff, Class, Moment, Sender, spawn};
 use sakia_protocol::ids::{BrokerId, PartitionKey};
 
 use crate::partition::messages::{FetcherMessage, FetcherUpdate, Followed};
@@ -39,8 +38,7 @@ pub struct ReplicaFetcherManager {
 struct Entry {
     followed: Followed,
     resting_until: Option<Moment>,
-    /// How long it rests after the next one.
-    rest: Duration,
+    backoff: Backoff,
 }
 
 /// The fetcher of one leader.
@@ -94,7 +92,7 @@ impl ReplicaFetcherManager {
                     let same = known.followed.generation == followed.generation;
                     known.resting_until.filter(|_| same)
                 });
-                entries.insert(followed.key, Entry { followed, resting_until, rest: session::REST });
+                entries.insert(followed.key, Entry { followed, resting_until, backoff: session::partition_backoff() });
             }
             FetcherMessage::Unfollow { key, generation } => {
                 let mut entries = fetcher.entries.borrow_mut();

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Class, Moment, Task, half_by_chance, now, sleep, sleep_until, spawn, timeout};
+use sakia_io::{Backoff, Class, Moment, Task, half_by_chance, now, sleep, sleep_until, spawn, timeout};
 use sakia_network::peer::{PEER_ANSWER_BYTES_MAX, Peer, PeerAddress, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
 use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse, PartitionData, ReplicaState};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use sakia_remote::wal_tag::{FetchPlace, WalRequest, WalResponse, Wants};
+use sakia_remote::wal_tag::{FetchPlace, WalRequest, WalResponse, WalTagError, Wants};
 use tracing::{debug, info, warn};
 
 use super::download::LONG_SLICE_BYTES;
@@ -51,7 +51,7 @@ const GATHER_MAX: Duration = Duration::from_micros(300);
 
 /// Rest of a partition whose row was refused: newer metadata is on its way, to us or to the leader. It doubles with each
 /// refusal up to the second, until the owner says something about the partition.
-pub(super) const REST: Duration = Duration::from_millis(50);
+const REST: Duration = Duration::from_millis(50);
 const REST_MAX: Duration = Duration::from_secs(1);
 
 /// Pause before a lost connection is tried again; half of it is jitter.
@@ -74,8 +74,13 @@ struct Talk {
     under_way: VecDeque<UnderWay>,
 }
 
+/// Returns the initial backoff of a partition whose fetch fails.
+pub(super) fn partition_backoff() -> Backoff {
+    Backoff::new(REST, REST_MAX)
+}
+
 /// Follows the leader for as long as the shard lives.
-pub(super) async fn run(shard: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
+pub(super) async fn run(replicas: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
     let mut unreached: Option<Moment> = None;
     loop {
         if fetcher.entries.borrow().is_empty() {
@@ -83,19 +88,19 @@ pub(super) async fn run(shard: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
             fetcher.wake.wait().await;
             continue;
         }
-        match connect(&shard, &fetcher) {
+        match connect(&replicas, &fetcher) {
             Some(peer) => {
                 fetcher.anew.set(false);
                 let began = now();
                 fetcher.sessions.set(fetcher.sessions.get() + 1);
-                let ended = keep(&shard, &fetcher, peer.clone()).await;
+                let ended = keep(&replicas, &fetcher, peer.clone()).await;
                 debug!(leader = %fetcher.leader, "replica session ended: {ended}");
                 if matches!(ended, Ended::Failed(_)) {
-                    tell_silence(&shard, &fetcher).await;
+                    tell_silence(&replicas, &fetcher).await;
                 }
                 unreached = tell_unreached(&peer, &ended, unreached.unwrap_or(began));
                 // At once, unless what it began anew for comes again and again.
-                if ended == Ended::Anew && now() - began >= RECONNECT {
+                if matches!(ended, Ended::Anew) && now() - began >= RECONNECT {
                     continue;
                 }
             }
@@ -122,38 +127,42 @@ fn tell_unreached(peer: &Peer, ended: &Ended, since: Moment) -> Option<Moment> {
 }
 
 /// A peer for one session; it connects with the first fetch. `None` if the leader's address is not known.
-fn connect(shard: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<Peer>> {
-    let (_, host, port, _) = shard.addresses_of(vec![fetcher.leader]).pop()?;
-    let client_id = format!("sakia-replica-{}", shard.settings.node_id);
+fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<Peer>> {
+    let (_, host, port, _) = replicas.addresses_of(vec![fetcher.leader]).pop()?;
+    let client_id = format!("sakia-replica-{}", replicas.settings.node_id);
     let address = PeerAddress { host, port, client_id, answer_bytes_max: PEER_ANSWER_BYTES_MAX };
-    let sent_bytes = shard.counters.replication_control_bytes_out.clone();
+    let sent_bytes = replicas.counters.replication_control_bytes_out.clone();
     Some(Rc::new(Peer::new(address, Class::Foreground).counted(sent_bytes)))
 }
 
 /// Why a session ended.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Debug, thiserror::Error)]
 enum Ended {
-    /// It was ended here, to begin anew at once.
+    #[error("a follower partition requested a new session")]
     Anew,
-    /// Nothing is followed any more.
+    #[error("no partitions to fetch")]
     Idle,
-    /// The leader never answered.
-    Unreached(String),
-    /// The leader, or the way to it, failed.
-    Failed(String),
+    /// The session's first fetch got no response.
+    #[error(transparent)]
+    Unreached(RpcError),
+    #[error(transparent)]
+    Failed(SessionError),
 }
 
-impl std::fmt::Display for Ended {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Anew => f.write_str("to begin anew"),
-            Self::Idle => f.write_str("nothing to follow"),
-            Self::Unreached(why) | Self::Failed(why) => f.write_str(why),
-        }
-    }
+/// Why a session failed after the leader had responded.
+#[derive(Debug, thiserror::Error)]
+enum SessionError {
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    #[error("the leader rejected the fetch: {}", .0.name())]
+    Rejected(ErrorCode),
+    #[error("invalid remote WAL field in the fetch response: {0}")]
+    InvalidWalField(#[from] WalTagError),
+    #[error("invalid watermark update for partition entry {entry}")]
+    InvalidWatermarkUpdate { entry: u32 },
 }
 
-async fn keep(shard: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: Rc<Peer>) -> Ended {
+async fn keep(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: Rc<Peer>) -> Ended {
     let mut answered = false;
     let mut talk = Talk { peer, table: Rc::default(), under_way: VecDeque::new() };
     loop {
@@ -162,7 +171,7 @@ async fn keep(shard: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: Rc<Peer>)
         }
         if talk.under_way.is_empty() {
             fetcher.reading.room().await;
-            match fetch(shard, fetcher, &mut talk) {
+            match fetch(replicas, fetcher, &mut talk) {
                 Sent::Yes => {}
                 Sent::Nothing if fetcher.entries.borrow().is_empty() => return Ended::Idle,
                 Sent::Nothing => {
@@ -188,12 +197,12 @@ async fn keep(shard: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: Rc<Peer>)
                         if !std::mem::replace(&mut answered, true) {
                             info!(leader = %fetcher.leader, "replica session stands");
                         }
-                        if let Err(why) = take(shard, fetcher, &table, response, &talk.peer).await {
+                        if let Err(why) = take(replicas, fetcher, &table, response, &talk.peer).await {
                             return Ended::Failed(why);
                         }
                     }
-                    Err(error) if answered => return Ended::Failed(error.to_string()),
-                    Err(error) => return Ended::Unreached(error.to_string()),
+                    Err(error) if answered => return Ended::Failed(error.into()),
+                    Err(error) => return Ended::Unreached(error),
                 }
             }
             Either::Right(_) => {
@@ -203,7 +212,7 @@ async fn keep(shard: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: Rc<Peer>)
                     && timeout(GATHER, fetcher.wake.wait()).await.is_ok()
                 {}
                 fetcher.reading.room().await;
-                fetch(shard, fetcher, &mut talk);
+                fetch(replicas, fetcher, &mut talk);
             }
         }
     }
@@ -242,17 +251,17 @@ enum Sent {
 
 /// Sends a fetch of everything that is followed and does not rest. Nothing if all of it rests, if another fetch is under way that
 /// said the same, or while this broker is not registered: the leader takes state only from a registration (R11).
-fn fetch(shard: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, talk: &mut Talk) -> Sent {
+fn fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, talk: &mut Talk) -> Sent {
     let at = now();
     let mut entries = fetcher.entries.borrow_mut();
     for entry in entries.values_mut() {
         entry.resting_until = entry.resting_until.filter(|until| at < *until);
     }
-    let Some(replica_epoch) = shard.registration() else { return Sent::Nothing };
+    let Some(replica_epoch) = replicas.registration() else { return Sent::Nothing };
     if entries.values().all(|entry| entry.resting_until.is_some()) {
         return Sent::Nothing;
     }
-    let settings = &shard.settings.replica;
+    let settings = &replicas.settings.replica;
     // The limit of the whole reply, for each partition too: an object is read once, however much of it belongs to one. What comes
     // as record bytes the leader limits by its own `replica.fetch.max.bytes`.
     let bytes_max = i32::try_from(settings.response_bytes).unwrap_or(i32::MAX);
@@ -268,13 +277,13 @@ fn fetch(shard: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, talk: &mut Talk) -> 
     }
     fetcher.fetches.set(fetcher.fetches.get() + 1);
     let place = FetchPlace { session: fetcher.sessions.get(), number: fetcher.fetches.get() };
-    let wants = if shard.can_read_objects(fetcher.bucket.get()) { Wants::References } else { Wants::Bytes };
+    let wants = if replicas.can_read_objects(fetcher.bucket.get()) { Wants::References } else { Wants::Bytes };
     let request = FetchRequest {
         max_wait_ms: i32::try_from(settings.fetch_wait_max.as_millis()).unwrap_or(i32::MAX),
         min_bytes: 1,
         max_bytes: bytes_max,
         topics,
-        replica_state: ReplicaState { replica_id: shard.settings.node_id.get(), replica_epoch: replica_epoch.get() },
+        replica_state: ReplicaState { replica_id: replicas.settings.node_id.get(), replica_epoch: replica_epoch.get() },
         sakia_wal: Some(WalRequest { place, wants, changes }.encode()),
         ..FetchRequest::default()
     };
@@ -287,21 +296,21 @@ fn fetch(shard: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, talk: &mut Talk) -> 
 
 /// Hands on what a reply holds.
 async fn take(
-    shard: &Rc<ReplicaManager>,
+    replicas: &Rc<ReplicaManager>,
     fetcher: &Rc<Fetcher>,
     table: &RefCell<Table>,
     response: FetchResponse,
     peer: &Rc<Peer>,
-) -> Result<(), String> {
+) -> Result<(), SessionError> {
     if response.error_code != ErrorCode::None.code() {
-        return Err(format!("the leader refused the fetch: {}", ErrorCode::from_wire(response.error_code).name()));
+        return Err(SessionError::Rejected(ErrorCode::from_wire(response.error_code)));
     }
     let mut by_shard: BTreeMap<ShardId, Vec<Replicated>> = BTreeMap::new();
     if let Some(wal) = &response.sakia_wal {
-        let wal = WalResponse::decode(wal).map_err(|error| format!("bad object path field: {error}"))?;
+        let wal = WalResponse::decode(wal)?;
         for news in &wal.news {
             let mut table = table.borrow_mut();
-            let row = table.take(news).ok_or_else(|| format!("news of row {}, which was not asked for", news.row))?;
+            let row = table.take(news).ok_or(SessionError::InvalidWatermarkUpdate { entry: news.row })?;
             let what = ReplicatedBytes::News { high_watermark: row.high_watermark, log_start: row.log_start };
             by_shard.entry(row.followed.shard).or_default().push(replicated(&row.followed, what));
         }
@@ -325,8 +334,8 @@ async fn take(
             by_shard.entry(followed.shard).or_default().push(replicated(followed, what));
         }
     }
-    deliver(shard, by_shard).await;
-    find_ranges(shard, fetcher, peer, out_of_range);
+    deliver(replicas, by_shard).await;
+    find_ranges(replicas, fetcher, peer, out_of_range);
     Ok(())
 }
 
@@ -335,19 +344,19 @@ fn replicated(followed: &Followed, what: ReplicatedBytes) -> Replicated {
     Replicated { key: followed.key, generation: followed.generation, leader_epoch: followed.leader_epoch, what }
 }
 
-async fn deliver(shard: &Rc<ReplicaManager>, by_shard: BTreeMap<ShardId, Vec<Replicated>>) {
+async fn deliver(replicas: &Rc<ReplicaManager>, by_shard: BTreeMap<ShardId, Vec<Replicated>>) {
     for (owner, rows) in by_shard {
-        shard.deliver(owner, ReplicaMessage::Replicated(rows)).await;
+        replicas.deliver(owner, ReplicaMessage::Replicated(rows)).await;
     }
 }
 
 /// The leader is not heard. The next session tells every partition its high watermark again.
-async fn tell_silence(shard: &Rc<ReplicaManager>, fetcher: &Fetcher) {
+async fn tell_silence(replicas: &Rc<ReplicaManager>, fetcher: &Fetcher) {
     let mut by_shard: BTreeMap<ShardId, Vec<Replicated>> = BTreeMap::new();
     for Entry { followed, .. } in fetcher.entries.borrow().values() {
         by_shard.entry(followed.shard).or_default().push(replicated(followed, ReplicatedBytes::Silence));
     }
-    deliver(shard, by_shard).await;
+    deliver(replicas, by_shard).await;
 }
 
 /// What a row means; `None` if there is nothing to hand on.
@@ -378,8 +387,7 @@ fn rest(fetcher: &Fetcher, followed: &Followed) {
     if let Some(entry) = fetcher.entries.borrow_mut().get_mut(&followed.key)
         && entry.followed.generation == followed.generation
     {
-        entry.resting_until = Some(now() + entry.rest);
-        entry.rest = (entry.rest * 2).min(REST_MAX);
+        entry.resting_until = Some(now() + entry.backoff.next_delay());
     }
 }
 
@@ -415,7 +423,7 @@ async fn read_objects(fetcher: &Fetcher, table: &RefCell<Table>, wal: WalRespons
 
 /// The followers' ends lie outside the leader's logs: asks where those begin and end, all at once. One task does; what comes
 /// meanwhile it asks about next.
-fn find_ranges(shard: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: &Rc<Peer>, followed: Vec<Followed>) {
+fn find_ranges(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: &Rc<Peer>, followed: Vec<Followed>) {
     if followed.is_empty() {
         return;
     }
@@ -423,15 +431,15 @@ fn find_ranges(shard: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: &Rc<Peer
     if fetcher.finds_ranges.replace(true) {
         return;
     }
-    let (shard, fetcher, peer) = (shard.clone(), fetcher.clone(), peer.clone());
+    let (replicas, fetcher, peer) = (replicas.clone(), fetcher.clone(), peer.clone());
     spawn(Class::Foreground, async move {
         loop {
             let followed: Vec<Followed> = fetcher.out_of_range.take().into_values().collect();
             if followed.is_empty() {
                 break;
             }
-            let rows = ranges(&shard, &fetcher, &peer, &followed).await;
-            deliver(&shard, rows).await;
+            let rows = ranges(&replicas, &fetcher, &peer, &followed).await;
+            deliver(&replicas, rows).await;
         }
         fetcher.finds_ranges.set(false);
     })
@@ -441,14 +449,14 @@ fn find_ranges(shard: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: &Rc<Peer
 /// Where the leader's logs of these partitions begin and end, for their owners; nothing of those that the leader is silent about:
 /// they are refused again.
 async fn ranges(
-    shard: &Rc<ReplicaManager>,
+    replicas: &Rc<ReplicaManager>,
     fetcher: &Fetcher,
     peer: &Rc<Peer>,
     followed: &[Followed],
 ) -> BTreeMap<ShardId, Vec<Replicated>> {
-    let log_starts = bounds(shard, peer, followed, EARLIEST).await;
-    let starts = bounds(shard, peer, followed, EARLIEST_LOCAL).await;
-    let ends = bounds(shard, peer, followed, LATEST).await;
+    let log_starts = bounds(replicas, peer, followed, EARLIEST).await;
+    let starts = bounds(replicas, peer, followed, EARLIEST_LOCAL).await;
+    let ends = bounds(replicas, peer, followed, LATEST).await;
     let mut by_shard: BTreeMap<ShardId, Vec<Replicated>> = BTreeMap::new();
     let mut unknown = 0_usize;
     for followed in followed {
@@ -470,7 +478,7 @@ async fn ranges(
 
 /// Offsets of a special timestamp; what the leader does not say is missing. The partitions come in the order of their keys.
 async fn bounds(
-    shard: &ReplicaManager,
+    replicas: &ReplicaManager,
     peer: &Peer,
     followed: &[Followed],
     timestamp: i64,
@@ -481,7 +489,7 @@ async fn bounds(
         timestamp,
     };
     // This request knows topics by their names alone.
-    let topics = shard.with_image(|image| {
+    let topics = replicas.with_image(|image| {
         let of_topics = followed.chunk_by(|one, next| one.key.topic_id == next.key.topic_id);
         let topic = |of_topic: &[Followed]| {
             let name = image.topic(&of_topic[0].key.topic_id)?.name.clone();
@@ -489,13 +497,13 @@ async fn bounds(
         };
         of_topics.filter_map(topic).collect()
     });
-    let replica_id = shard.settings.node_id.get();
+    let replica_id = replicas.settings.node_id.get();
     let request = ListOffsetsRequest { replica_id, topics, ..ListOffsetsRequest::default() };
     let Ok(response) = peer.call(&request, LIST_OFFSETS_VERSION, LIST_OFFSETS_MAX).await else {
         return BTreeMap::new();
     };
     let rows = response.topics.into_iter().flat_map(|topic| {
-        let topic_id = shard.with_image(|image| Some(image.topic_named(&topic.name)?.id));
+        let topic_id = replicas.with_image(|image| Some(image.topic_named(&topic.name)?.id));
         topic.partitions.into_iter().filter_map(move |row| {
             let key = PartitionKey { topic_id: topic_id?, partition: PartitionIndex::from_wire(row.partition_index)? };
             Some((key, Offset::from_wire(row.offset)?))

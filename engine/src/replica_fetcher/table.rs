@@ -155,7 +155,7 @@ mod tests {
 
     use super::*;
     use crate::placement::ShardId;
-    use crate::replica_fetcher::session::REST;
+    use crate::replica_fetcher::session::partition_backoff;
     use sakia_replication::fetch_table::{FetchRow, FetchTable, TableError};
 
     fn entry(number: i32, generation: u64) -> Entry {
@@ -172,7 +172,7 @@ mod tests {
             bytes_until: None,
             grows: false,
         };
-        Entry { followed, resting_until: None, rest: REST }
+        Entry { followed, resting_until: None, backoff: partition_backoff() }
     }
 
     /// What the leader makes of Kafka's rows.
@@ -209,7 +209,7 @@ mod tests {
             4 => followed.log_start = followed.stored,
             5 => followed.bytes_until = Some(above(followed.stored, 7)),
             6 => followed.bytes_until = None,
-            7 => entry.resting_until = Some(Moment::from_duration(REST)),
+            7 => entry.resting_until = Some(Moment::from_duration(std::time::Duration::from_millis(50))),
             8 => entry.resting_until = None,
             _ => followed.stored = above(followed.stored, i64::try_from(random.within(0..300)).expect("small")),
         }

@@ -1,13 +1,15 @@
-//! The data folder of a broker process: what it said at the start, what it is to say, and the mark of a clean stop.
+//! A broker's log directory: its lock, its checkpoint files and the clean shutdown marker.
 //!
-//! Path: taken before any thread starts → its checkpoint files are replaced every so often → the mark is left at the very
-//! end.
+//! The directory is locked before any other thread starts. The checkpoint files are rewritten periodically, and the
+//! marker is written last during shutdown.
 //!
-//! Invariant: until every log was opened, the files go on saying what they said of the others; and the mark is left only
-//! if what it claims holds for every log: closed by this process, or closed before and not touched since.
+//! Invariants:
+//! - Until every log has been opened, the checkpoint files keep their previous entries for the unopened logs.
+//! - The marker is written only if every log was closed cleanly, by this process or by an earlier one.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,148 +24,162 @@ use sakia_log::{Opening, folder, is_want};
 use sakia_protocol::ids::{BrokerEpoch, Offset, PartitionIndex, Uuid};
 use tracing::{error, warn};
 
-use super::{log_dir_owner as owner, take_folder};
+use super::error::ServerError;
+use super::log_dir_identity;
 use crate::cluster as broker;
 use crate::replica_manager::FolderState;
 use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
-use crate::server::STOP_LIMIT;
+use crate::server::SHUTDOWN_TIMEOUT;
 
-/// Requests for a checkpoint that wait. At the bound shards wait: one write answers all of them.
-pub const CHECKPOINTS_ASKED: usize = 256;
+/// Capacity of the queue of checkpoint requests. Shards wait when it is full. One write completes all queued requests.
+pub(super) const MAX_CHECKPOINT_REQUESTS: usize = 256;
 
-/// Pause when the system has no file or no memory left for the checkpoints.
-const WANT_PAUSE: Duration = Duration::from_secs(1);
+/// Delay before a checkpoint write is retried when the system is out of file descriptors or memory.
+const CHECKPOINT_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The data folder, taken.
-pub(super) struct Home {
+/// A locked log directory.
+pub(super) struct LogDir {
     folder: DataFolder,
-    /// What owner shards need to know of it.
+    /// The state that is shared with the shards.
     pub(super) state: FolderState,
     /// `directory.id`.
     pub(super) directory: Uuid,
-    /// `cluster.id`; `None` for a new folder.
+    /// `cluster.id`, or `None` for a new directory.
     pub(super) cluster_id: Option<String>,
-    /// Raised when no more checkpoints are to be saved but the last ones.
-    leaving: Signal,
+    /// Raised to stop the checkpoint loop.
+    closing: Signal,
 }
 
-impl Home {
-    /// Takes the folder of a process.
-    pub(super) async fn open(settings: &Settings) -> Result<Self, String> {
-        let path = settings.folder.display();
-        let unreadable = |why: io::Error| format!("cannot read the data folder {path}: {why}");
-        let identity = owner::check(settings, FolderRole::Broker).await?;
-        let folder = take_folder(&settings.folder).await?;
-        let state = folder_state(&folder).await.map_err(unreadable)?;
+impl LogDir {
+    /// Checks the identity of the log directory, locks it, and reads its checkpoint files.
+    pub(super) async fn open(settings: &Settings) -> Result<Self, ServerError> {
+        let unreadable = |source| ServerError::ReadLogDir { path: settings.folder.clone(), source };
+        let identity = log_dir_identity::check(settings, FolderRole::Broker).await?;
+        let folder = lock(&settings.folder).await?;
+        let state = read_state(&folder).await.map_err(unreadable)?;
         let (directory, cluster_id) = match identity {
             Some(identity) => (identity.directory, Some(identity.cluster)),
             None => (Uuid::from_bytes(random_bytes()), None),
         };
-        Ok(Self { folder, state, directory, cluster_id, leaving: Signal::new() })
+        Ok(Self { folder, state, directory, cluster_id, closing: Signal::new() })
     }
 
-    /// The kernel's boot id, as text.
+    /// Returns the kernel's boot id.
     pub(super) fn boot_id(&self) -> Option<String> {
         self.folder.boot().map(|boot| boot.as_str().to_owned())
     }
 
-    /// The broker epoch that stopped cleanly last (R3).
+    /// Returns the broker epoch in the clean shutdown marker (R3).
     pub(super) fn previous_epoch(&self) -> Option<BrokerEpoch> {
         self.folder.clean_stop().and_then(|mark| mark.broker_epoch)
     }
 
-    /// Everything that makes the next start quick and the stop a clean one, the mark last. `None`: some shard did not say
-    /// what it holds, so nothing is claimed.
-    pub(super) async fn leave(&self, state: Option<ShardCheckpoint>, epoch: Option<BrokerEpoch>) -> io::Result<()> {
+    /// Writes the final checkpoints and then the clean shutdown marker. Writes nothing if `state` is `None`, which
+    /// means that a shard did not report its logs.
+    pub(super) async fn close(&self, state: Option<ShardCheckpoint>, epoch: Option<BrokerEpoch>) -> io::Result<()> {
         let Some(state) = state else { return Ok(()) };
-        self.write(&state).await?;
+        self.write_checkpoints(&state).await?;
         if state.is_complete {
             self.folder.forget_failed().await?;
         } else if self.folder.clean_stop().is_none() {
             if !self.state.partitions.is_empty() {
-                warn!("logs of an earlier run were not opened in this one; the next start recovers");
+                warn!("some logs were not opened before shutdown; the next start will recover them");
             }
             return Ok(());
         }
-        // A process that was never registered changed nothing: the epoch that stopped cleanly before it still did.
+        // A process that never registered has changed nothing, so the previous marker's epoch is still valid.
         broker::leave_clean_stop(self.folder.path(), epoch.or(self.previous_epoch())).await
     }
 
-    async fn write(&self, state: &ShardCheckpoint) -> io::Result<()> {
+    async fn write_checkpoints(&self, state: &ShardCheckpoint) -> io::Result<()> {
         self.folder.write_checkpoints(&checkpoints(state, &self.state)).await
     }
 
-    /// Saves checkpoints every so often, and whenever a shard asks (a log was truncated: its recovery point must not stand
-    /// above what is written there next). Ends when a shard does not answer any more, or with `end_saving`.
-    pub(super) async fn save_for_ever(
+    /// Writes the checkpoint files every `interval` and on request, until a shard stops or
+    /// [`Self::stop_checkpoint_loop`] is called.
+    ///
+    /// A shard requests a checkpoint after truncating a log, because the recovery point must not be above the records
+    /// that it writes next.
+    pub(super) async fn run_checkpoint_loop(
         self: Rc<Self>,
         interval: Duration,
         shards: Arc<[Sender<ReplicaMessage>]>,
         failure: Signal,
-        mut asked: Receiver<Reply<()>>,
+        mut requests: Receiver<Reply<()>>,
     ) {
         let mut replies = Vec::new();
         loop {
             let due = async {
-                // Who asked before a write that could not be made waits already.
+                // Requests that are left from a failed write are served without waiting for more.
                 if replies.is_empty() {
-                    let more = asked.recv_many(&mut replies, CHECKPOINTS_ASKED);
+                    let more = requests.recv_many(&mut replies, MAX_CHECKPOINT_REQUESTS);
                     let _ = timeout(interval, more).await;
                 }
                 let deleted = self.state.deleted.load(Ordering::Acquire);
-                Some((deleted, gather(&shards).await?))
+                Some((deleted, collect_checkpoints(&shards).await?))
             };
-            let Either::Left(Some((deleted, state))) = either(due, self.leaving.wait()).await else { return };
-            if let Err(why) = self.write(&state).await {
-                if is_want(&why) {
-                    // The files that stand are still true of the logs: whoever cut one waits.
-                    warn!("checkpoints cannot be written for now, trying again: {why}");
-                    sleep(WANT_PAUSE).await;
+            let Either::Left(Some((deleted, state))) = either(due, self.closing.wait()).await else { return };
+            if let Err(error) = self.write_checkpoints(&state).await {
+                if is_want(&error) {
+                    // The existing files remain valid, because a truncated log waits for its checkpoint.
+                    warn!(%error, "failed to write the checkpoint files; retrying");
+                    sleep(CHECKPOINT_RETRY_BACKOFF).await;
                     continue;
                 }
-                // A log that was cut below its recovery point must not grow again while the file says otherwise.
-                error!("the log folder failed: checkpoints could not be written: {why}");
+                // A log truncated below its checkpointed recovery point must not accept writes again.
+                error!(%error, "the log directory failed: cannot write the checkpoint files");
                 self.state.has_failed.store(true, Ordering::Relaxed);
                 failure.raise();
                 return;
             }
             self.state.forgotten.store(deleted, Ordering::Release);
             for reply in replies.drain(..) {
-                // Whoever asked may have lost its role meanwhile.
+                // The requester may have changed its role and stopped waiting.
                 let _ = reply.send(());
             }
         }
     }
 
-    /// Ends `save_for_ever`, after a write that is under way: one that nobody waits for would end behind the last one, or in the midst of it.
-    /// Whoever waits for a checkpoint gets none. `false`: the disk does not end the write.
-    pub(super) async fn end_saving(&self, saving: Task<()>) -> bool {
-        self.leaving.raise();
-        let is_over = timeout(STOP_LIMIT, saving).await.is_ok();
-        if !is_over {
-            warn!("checkpoints could not be written in time; the next start recovers");
+    /// Stops the checkpoint loop and drops the queued requests. Returns `false` if a write in flight does not finish in
+    /// time.
+    ///
+    /// Waiting for that write keeps it from overlapping or overwriting the final checkpoint.
+    pub(super) async fn stop_checkpoint_loop(&self, checkpoint_task: Task<()>) -> bool {
+        self.closing.raise();
+        let is_stopped = timeout(SHUTDOWN_TIMEOUT, checkpoint_task).await.is_ok();
+        if !is_stopped {
+            warn!("timed out writing the checkpoint files; the next start will recover the logs");
         }
-        is_over
+        is_stopped
     }
 }
 
-async fn gather(shards: &[Sender<ReplicaMessage>]) -> Option<ShardCheckpoint> {
-    let mut whole = ShardCheckpoint { rows: Vec::new(), is_complete: true };
+/// Opens and locks a log directory, so that only one process uses it.
+pub(super) async fn lock(path: &Path) -> Result<DataFolder, ServerError> {
+    DataFolder::open(path).await.map_err(|source| match source.kind() {
+        io::ErrorKind::WouldBlock => ServerError::LogDirLocked { path: path.to_owned() },
+        _ => ServerError::OpenLogDir { path: path.to_owned(), source },
+    })
+}
+
+/// Collects the checkpoint entries of all shards. Returns `None` if a shard has stopped.
+async fn collect_checkpoints(shards: &[Sender<ReplicaMessage>]) -> Option<ShardCheckpoint> {
+    let mut merged = ShardCheckpoint { rows: Vec::new(), is_complete: true };
     for shard in shards {
-        let (reply, answer) = oneshot();
+        let (reply, response) = oneshot();
         shard.send(ReplicaMessage::Checkpoint { reply }).await.ok()?;
-        join(&mut whole, answer.await?);
+        merge_checkpoint(&mut merged, response.await?);
     }
-    Some(whole)
+    Some(merged)
 }
 
-/// What two shards hold together.
-pub(super) fn join(whole: &mut ShardCheckpoint, more: ShardCheckpoint) {
-    whole.rows.extend(more.rows);
-    whole.is_complete &= more.is_complete;
+/// Adds one shard's entries to `merged`.
+pub(super) fn merge_checkpoint(merged: &mut ShardCheckpoint, more: ShardCheckpoint) {
+    merged.rows.extend(more.rows);
+    merged.is_complete &= more.is_complete;
 }
 
-/// The three files: what shards say, and of logs that are not opened yet what was said at the start. Pure.
+/// Builds the three checkpoint files from the shards' entries and, for unopened logs, the entries read at startup.
 fn checkpoints(state: &ShardCheckpoint, start: &FolderState) -> Checkpoints {
     let mut files = Checkpoints::default();
     if !state.is_complete {
@@ -190,7 +206,7 @@ fn set(file: &mut OffsetCheckpoint, key: &(String, PartitionIndex), offset: Opti
     }
 }
 
-async fn folder_state(folder: &DataFolder) -> io::Result<FolderState> {
+async fn read_state(folder: &DataFolder) -> io::Result<FolderState> {
     let mut partitions = BTreeMap::new();
     for partition in folder::partitions(folder.path()).await? {
         let opening = folder.opening(&partition);
@@ -202,8 +218,6 @@ async fn folder_state(folder: &DataFolder) -> io::Result<FolderState> {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use sakia_io::sim::{Failing, World};
     use sakia_io::{Class, Sender, mailbox, spawn};
 
@@ -235,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_known_of_a_log_that_is_not_opened_yet_stays_in_the_files() {
+    fn checkpoints_keep_entries_of_unopened_logs() {
         let offset = |file: &OffsetCheckpoint, topic: &str| {
             file.offsets.get(&(topic.to_owned(), PartitionIndex::new(0))).map(|offset| offset.get())
         };
@@ -245,15 +259,15 @@ mod tests {
         assert_eq!(offset(&early.high_watermarks, "waiting"), Some(7));
         assert_eq!(offset(&early.recovery_points, "opened"), Some(70));
         let complete = checkpoints(&state(true), &start());
-        assert_eq!(offset(&complete.recovery_points, "waiting"), None, "it has no log any more");
+        assert_eq!(offset(&complete.recovery_points, "waiting"), None, "the log no longer exists");
         assert_eq!(offset(&complete.high_watermarks, "opened"), Some(80));
     }
 
-    /// A folder whose checkpoints are saved when somebody asks, of a shard that answers at once.
-    async fn saved() -> (Rc<Home>, Task<()>, Sender<Reply<()>>) {
-        let folder = take_folder(Path::new("/data")).await.unwrap();
-        let leaving = Signal::new();
-        let home = Rc::new(Home { folder, state: start(), directory: Uuid::ZERO, cluster_id: None, leaving });
+    /// Starts a checkpoint loop that writes only on request, with one shard that responds immediately.
+    async fn start_checkpoint_loop() -> (Rc<LogDir>, Task<()>, Sender<Reply<()>>) {
+        let folder = lock(Path::new("/data")).await.unwrap();
+        let closing = Signal::new();
+        let log_dir = Rc::new(LogDir { folder, state: start(), directory: Uuid::ZERO, cluster_id: None, closing });
         let (shard, mut inbox) = mailbox(1);
         let answering = async move {
             while let Some(ReplicaMessage::Checkpoint { reply }) = inbox.recv().await {
@@ -261,41 +275,44 @@ mod tests {
             }
         };
         spawn(Class::Foreground, answering).detach();
-        let (asks, asked) = mailbox(1);
+        let (requester, requests) = mailbox(1);
         let hour = Duration::from_hours(1);
-        let saving = spawn(Class::Foreground, home.clone().save_for_ever(hour, [shard].into(), Signal::new(), asked));
-        (home, saving, asks)
+        let checkpoint_task = spawn(
+            Class::Foreground,
+            log_dir.clone().run_checkpoint_loop(hour, [shard].into(), Signal::new(), requests),
+        );
+        (log_dir, checkpoint_task, requester)
     }
 
     #[test]
-    fn who_asked_for_a_checkpoint_gets_it_as_soon_as_there_are_files_again() {
+    fn checkpoint_request_completes_after_file_descriptor_exhaustion() {
         let world = World::new(1);
         let machine = world.machine("broker");
         machine.disk().fail_writes(Failing::next().on("checkpoint").with(24));
         let asking = async {
-            let (_home, _saving, asks) = saved().await;
-            let (reply, answer) = oneshot();
-            asks.send(reply).await.unwrap();
-            timeout(Duration::from_mins(1), answer).await
+            let (_log_dir, _task, requester) = start_checkpoint_loop().await;
+            let (reply, response) = oneshot();
+            requester.send(reply).await.unwrap();
+            timeout(Duration::from_mins(1), response).await
         };
         let answered = world.block_on(&machine, Duration::from_mins(2), asking).unwrap();
         assert_eq!(answered, Ok(Some(())));
     }
 
     #[test]
-    fn a_write_that_is_under_way_is_over_before_the_last_one() {
+    fn stopping_the_checkpoint_loop_waits_for_a_write_in_flight() {
         let world = World::new(1);
         let machine = world.machine("broker");
         let disk = machine.disk();
-        let leaving = async move {
-            let (home, saving, asks) = saved().await;
+        let closing = async move {
+            let (log_dir, checkpoint_task, requester) = start_checkpoint_loop().await;
             disk.slow(Duration::from_millis(500));
-            let (reply, answer) = oneshot();
-            asks.send(reply).await.unwrap();
+            let (reply, response) = oneshot();
+            requester.send(reply).await.unwrap();
             sleep(Duration::from_millis(200)).await;
-            (home.end_saving(saving).await, answer.await)
+            (log_dir.stop_checkpoint_loop(checkpoint_task).await, response.await)
         };
-        let left = world.block_on(&machine, Duration::from_mins(1), leaving).unwrap();
+        let left = world.block_on(&machine, Duration::from_mins(1), closing).unwrap();
         assert_eq!(left, (true, Some(())), "all three files were written");
     }
 }

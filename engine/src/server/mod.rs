@@ -1,19 +1,24 @@
-//! A whole process: a broker's threads, or a controller's, from start to clean stop.
+//! Starts, connects and stops the threads of a broker or controller process.
 //!
-//! Path: `sakia server` and the simulator call `start_broker` and `start_controller`; the first shard that runs is the
-//! control shard. It takes the data folder (`home`), starts the others (`threads`), and stops them in the order in which
-//! nothing is lost: the controller moves leaderships away, owner shards write and close their logs, the combiner ends what
-//! is in flight, the mark of a clean stop is left.
+//! `sakia server` and the simulator call [`start_broker`] or [`start_controller`]. The first thread is the control
+//! thread. In a broker it locks the log directory and starts the shards and the combiner. A clean shutdown has four
+//! steps, in an order that loses no records:
 //!
-//! Invariant: the mark of a clean stop is taken away before anything is written, and left only after every log is closed.
-//! A process that cannot go on ends all its threads at once.
+//! 1. The controller moves leadership to other brokers.
+//! 2. The shards flush and close their logs.
+//! 3. The combiner finishes its requests in flight.
+//! 4. The clean shutdown marker is written.
+//!
+//! The marker is removed before anything is written, and is written again only after every log is closed. After a fatal
+//! error all threads stop immediately.
 
+mod error;
 pub mod http;
-pub mod log_dir;
-pub mod log_dir_owner;
+mod log_dir;
+mod log_dir_identity;
 mod mailboxes;
 mod shard;
-pub mod shard_metrics;
+pub(crate) mod shard_metrics;
 #[cfg(test)]
 mod shard_tests;
 mod threads;
@@ -21,7 +26,6 @@ mod threads;
 use std::cell::RefCell;
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -38,6 +42,7 @@ use sakia_metrics::Registry;
 use sakia_remote::ObjectStore;
 use tracing::{error, info, warn};
 
+use self::error::ServerError;
 use crate::cluster as broker;
 use crate::cluster::messages::ControlMessage;
 use crate::cluster::store_capabilities::Confirming;
@@ -46,86 +51,86 @@ use crate::counters::BrokerCounters;
 use crate::remote_wal::combiner::BucketState;
 use crate::remote_wal::messages::CombinerMessage;
 use crate::server::http::StatusPage;
-use crate::server::log_dir::CHECKPOINTS_ASKED;
+use crate::server::log_dir::MAX_CHECKPOINT_REQUESTS;
 use crate::tiered_storage::metrics::ClientCosts;
 use crate::tiered_storage::{Quota, SharedTier, TierStore};
-use log_dir::Home;
+use log_dir::LogDir;
 use mailboxes::{Mailboxes, ShardMessage};
-use threads::{ForCombiner, ForShards, Handles, Threads, halt, stop_combiner, stop_shards};
+use threads::{CombinerResources, ShardResources, ThreadHandles, Threads, halt, stop_combiner, stop_shards};
 
-/// How long each thread of a process may take to stop cleanly. After it the process ends anyway, and the next start
-/// recovers.
-pub const STOP_LIMIT: Duration = Duration::from_secs(3);
-const _: () = assert!(crate::cluster::SHUTDOWN_MAX.as_millis() < STOP_LIMIT.as_millis());
+/// How long each step of a clean shutdown may take. After that the process exits anyway, and the next start recovers
+/// the logs.
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+const _: () = assert!(crate::cluster::SHUTDOWN_MAX.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
 
-/// Makes the stores on the combiner's thread: those of all buckets, by their numbers. They count together.
+/// Creates the object stores on the combiner's thread, indexed by bucket number. The stores share their metrics.
 pub type StoreFactory = Box<dyn FnOnce() -> Vec<Rc<dyn ObjectStore>> + Send>;
 
-/// What a broker process is made of.
+/// The arguments of [`start_broker`].
 pub struct BrokerStart {
-    /// Its settings.
     pub settings: Arc<Settings>,
-    /// Threads, or simulated shards.
+    /// Starts real or simulated threads.
     pub spawner: Arc<dyn Spawner>,
-    /// The buckets; `None` if the object path is off.
+    /// The remote WAL's object stores, or `None` if the remote WAL is disabled.
     pub store: Option<StoreFactory>,
-    /// Where everything is counted.
+    /// The registry for all metrics of the process.
     pub registry: Registry,
-    /// Prefix of names in all buckets.
+    /// The key prefix in all WAL buckets.
     pub prefix: String,
-    /// What the buckets may confirm alone; whoever probes them says so.
+    /// The capabilities of the WAL buckets. The caller probes the buckets and reports the result here.
     pub confirming: Confirming,
-    /// The slow store; `None` if tiered storage is off.
+    /// The object store for tiered storage, or `None` if tiered storage is disabled.
     pub tier: Option<TierStore>,
 }
 
-/// What a controller process is made of.
+/// The arguments of [`start_controller`].
 pub struct ControllerStart {
-    /// Its settings.
     pub settings: Arc<Settings>,
-    /// Threads, or simulated shards.
+    /// Starts real or simulated threads.
     pub spawner: Arc<dyn Spawner>,
-    /// Where everything is counted.
+    /// The registry for all metrics of the process.
     pub registry: Registry,
 }
 
 /// How a process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ended {
-    /// It was stopped, cleanly.
+    /// The process shut down on request.
     Stopped,
-    /// It could not go on; the log says why.
+    /// The process stopped after a fatal error, which it has logged.
     Failed,
 }
 
-/// A process that runs.
+/// A handle to a running broker or controller.
 pub struct Running {
     stop: Signal,
     failed: Arc<AtomicBool>,
     control: ShardHandle,
-    others: Handles,
+    others: ThreadHandles,
 }
 
 impl Running {
-    /// What asks it to stop cleanly when raised.
+    /// Returns a signal that requests a clean shutdown when it is raised.
     #[must_use]
     pub fn stopper(&self) -> Signal {
         self.stop.clone()
     }
 
-    /// Asks it to stop cleanly. Returns at once.
+    /// Requests a clean shutdown and returns immediately.
     pub fn stop(&self) {
         self.stop.raise();
     }
 
-    /// Whether it could not go on. Its threads were told to end, and may not have.
+    /// Returns whether the process had a fatal error. Its threads may not have stopped yet.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.failed.load(Ordering::Acquire)
     }
 
-    /// Waits until it has ended. One that failed is not waited for beyond its control shard: its other threads were told to
-    /// end, and one that hangs on a dead disk must not keep the process.
+    /// Waits until the process has stopped.
+    ///
+    /// After a fatal error this waits only for the control thread, so that a thread that hangs on a failed disk cannot
+    /// keep the process alive.
     #[must_use]
     pub fn join(self) -> Ended {
         self.control.join();
@@ -141,11 +146,11 @@ impl Running {
 /// Starts a broker.
 ///
 /// # Errors
-/// The first thread could not be started. What goes wrong later is logged and ends the process as `Failed`.
+/// Fails if the control thread cannot be started. Later errors are logged and end the process as [`Ended::Failed`].
 pub fn start_broker(start: BrokerStart) -> io::Result<Running> {
     let stop = Signal::new();
     let failed = Arc::new(AtomicBool::new(false));
-    let others: Handles = Arc::new(Mutex::new(Vec::new()));
+    let others: ThreadHandles = Arc::new(Mutex::new(Vec::new()));
     let control = {
         let (stop, failed, others) = (stop.clone(), failed.clone(), others.clone());
         let spec = ShardSpec { name: "control".to_owned(), cpu: None };
@@ -154,8 +159,8 @@ pub fn start_broker(start: BrokerStart) -> io::Result<Running> {
             spec,
             Box::new(move || {
                 Box::pin(async move {
-                    if let Err(why) = run_broker(start, stop, others).await {
-                        error!("{why}");
+                    if let Err(error) = run_broker(start, stop, others).await {
+                        error!("{error}");
                         failed.store(true, Ordering::Release);
                     }
                 })
@@ -168,7 +173,8 @@ pub fn start_broker(start: BrokerStart) -> io::Result<Running> {
 /// Starts a controller.
 ///
 /// # Errors
-/// As `start_broker`.
+/// Fails if the controller's thread cannot be started. Later errors are logged and end the process as
+/// [`Ended::Failed`].
 pub fn start_controller(start: ControllerStart) -> io::Result<Running> {
     let stop = Signal::new();
     let failed = Arc::new(AtomicBool::new(false));
@@ -182,8 +188,8 @@ pub fn start_controller(start: ControllerStart) -> io::Result<Running> {
             Box::pin(async move {
                 match run_controller(start, stopping).await {
                     Ok(()) => info!("stopped"),
-                    Err(why) => {
-                        error!("{why}");
+                    Err(error) => {
+                        error!("{error}");
                         ended.store(true, Ordering::Release);
                     }
                 }
@@ -193,9 +199,9 @@ pub fn start_controller(start: ControllerStart) -> io::Result<Running> {
     Ok(Running { stop, failed, control, others: Arc::default() })
 }
 
-async fn run_controller(start: ControllerStart, stop: Signal) -> Result<(), String> {
-    let identity = log_dir_owner::check(&start.settings, FolderRole::Controller).await?;
-    let _lock = take_folder(&start.settings.folder).await?;
+async fn run_controller(start: ControllerStart, stop: Signal) -> Result<(), ServerError> {
+    let identity = log_dir_identity::check(&start.settings, FolderRole::Controller).await?;
+    let _lock = log_dir::lock(&start.settings.folder).await?;
     let opened: Rc<RefCell<Option<Controller>>> = Rc::default();
     if let Some((host, port)) = start.settings.http.clone() {
         let status: Rc<dyn Fn() -> StatusPage> = {
@@ -205,25 +211,20 @@ async fn run_controller(start: ControllerStart, stop: Signal) -> Result<(), Stri
         serve_http(&host, port, start.registry.clone(), status)?;
     }
     if identity.is_none() {
-        spawn(Class::Background, log_dir_owner::note_controller(start.settings.clone(), opened.clone())).detach();
+        spawn(Class::Background, log_dir_identity::write_controller_identity(start.settings.clone(), opened.clone()))
+            .detach();
     }
-    controller::run(ControllerProcess { settings: start.settings, registry: start.registry, opened, stop }).await
+    controller::run(ControllerProcess { settings: start.settings, registry: start.registry, opened, stop })
+        .await
+        .map_err(|error| ServerError::Controller(error.into()))
 }
 
-/// One process at a time in a data folder.
-async fn take_folder(folder: &Path) -> Result<DataFolder, String> {
-    DataFolder::open(folder).await.map_err(|why| match why.kind() {
-        io::ErrorKind::WouldBlock => format!("the data folder {} is in use by another process", folder.display()),
-        _ => format!("cannot use the data folder {}: {why}", folder.display()),
-    })
-}
-
-async fn run_broker(start: BrokerStart, stop: Signal, handles: Handles) -> Result<(), String> {
+async fn run_broker(start: BrokerStart, stop: Signal, handles: ThreadHandles) -> Result<(), ServerError> {
     let BrokerStart { settings, spawner, store, registry, prefix, confirming, tier } = start;
-    let home = Home::open(&settings).await?;
+    let log_dir = LogDir::open(&settings).await?;
     let listen = socket_addresses(&settings.listeners)?;
     let (mailboxes, inboxes) = Mailboxes::new(settings.shards, store.is_some());
-    let (checkpoint, checkpoints) = mailbox::<Reply<()>>(CHECKPOINTS_ASKED);
+    let (checkpoint, checkpoints) = mailbox::<Reply<()>>(MAX_CHECKPOINT_REQUESTS);
     let applied: Arc<[Arc<AtomicI64>]> = (0..settings.shards).map(|_| Arc::new(AtomicI64::new(-1))).collect();
     let metadata_index = Arc::new(AtomicI64::new(-1));
     let failure = Signal::new();
@@ -235,11 +236,11 @@ async fn run_broker(start: BrokerStart, stop: Signal, handles: Handles) -> Resul
         applied: applied.clone(),
         metadata_index: metadata_index.clone(),
         folder: settings.folder.clone(),
-        directory: home.directory,
-        cluster_id: home.cluster_id.clone(),
-        previous_broker_epoch: home.previous_epoch(),
-        boot_id: home.boot_id(),
-        unclean_from: home.state.unclean_from.clone(),
+        directory: log_dir.directory,
+        cluster_id: log_dir.cluster_id.clone(),
+        previous_broker_epoch: log_dir.previous_epoch(),
+        boot_id: log_dir.boot_id(),
+        unclean_from: log_dir.state.unclean_from.clone(),
         failure: failure.clone(),
         confirming,
         image: Rc::default(),
@@ -264,109 +265,123 @@ async fn run_broker(start: BrokerStart, stop: Signal, handles: Handles) -> Resul
         failure: &failure,
         handles: &handles,
     };
-    let folder = home.state.clone();
-    let for_shards = ForShards { folder: folder.clone(), checkpoint, listen, applied, tier };
-    let bucket = store.map(|store| ForCombiner { store, prefix, metadata_index });
-    let ended = match threads.start(inboxes.shards, &for_shards, inboxes.combiner, bucket) {
+    let folder = log_dir.state.clone();
+    let shard_resources = ShardResources { folder: folder.clone(), checkpoint, listen, applied, tier };
+    let bucket = store.map(|store| CombinerResources { store, prefix, metadata_index });
+    let ended = match threads.start(inboxes.shards, &shard_resources, inboxes.combiner, bucket) {
         Ok(()) => {
-            // Only shards ask for checkpoints: the mailbox ends with them.
-            drop(for_shards);
-            let parts = Parts {
+            // Only the shards may hold senders for checkpoint requests, so that the queue closes when they stop.
+            drop(shard_resources);
+            let running = RunningBroker {
                 settings: settings.clone(),
                 mailboxes: mailboxes.clone(),
                 failure: failure.clone(),
                 stop,
-                home,
+                log_dir,
                 checkpoints,
             };
-            live(parts, control, registry).await
+            run_until_stopped(running, control, registry).await
         }
-        Err(why) => Err(why),
+        Err(error) => Err(error),
     };
     if ended.is_err() {
         halt(&mailboxes).await;
         if folder.has_failed.load(Ordering::Relaxed)
-            && let Err(why) = DataFolder::leave_failed(&folder.path).await
+            && let Err(error) = DataFolder::leave_failed(&folder.path).await
         {
-            error!("the disk's failure could not be noted in the data folder: {why}");
+            error!(%error, "failed to record the disk failure in the log directory");
         }
     }
     ended
 }
 
-/// What the control shard needs of the process while it runs.
-struct Parts {
+/// What the control thread holds while the broker runs.
+struct RunningBroker {
     settings: Arc<Settings>,
     mailboxes: Mailboxes,
     failure: Signal,
     stop: Signal,
-    home: Home,
+    log_dir: LogDir,
     checkpoints: Receiver<Reply<()>>,
 }
 
-async fn live(parts: Parts, control: BrokerControl, registry: Registry) -> Result<(), String> {
-    let Parts { settings, mailboxes, failure, stop, home, checkpoints } = parts;
-    let home = Rc::new(home);
+async fn run_until_stopped(
+    running: RunningBroker,
+    control: BrokerControl,
+    registry: Registry,
+) -> Result<(), ServerError> {
+    let RunningBroker { settings, mailboxes, failure, stop, log_dir, checkpoints } = running;
+    let log_dir = Rc::new(log_dir);
     if let Some((host, port)) = settings.http.clone() {
         let (settings, image) = (settings.clone(), control.image.clone());
         let status: Rc<dyn Fn() -> StatusPage> = Rc::new(move || StatusPage::of_broker(&settings, &image.borrow()));
         serve_http(&host, port, registry, status)?;
     }
     let interval = settings.replica.checkpoint_interval;
-    let saving = spawn(
+    let checkpoint_task = spawn(
         Class::Foreground,
-        home.clone().save_for_ever(interval, mailboxes.to_shards(ShardMessage::Replica), failure.clone(), checkpoints),
+        log_dir.clone().run_checkpoint_loop(
+            interval,
+            mailboxes.to_shards(ShardMessage::Replica),
+            failure.clone(),
+            checkpoints,
+        ),
     );
     let broker = spawn(Class::Foreground, broker::run(control));
     if let Either::Left(()) = either(failure.wait(), stop.wait()).await {
-        return Err("the broker cannot go on: see the line above".to_owned());
+        return Err(ServerError::Fatal);
     }
     info!("stopping");
     hand_over(&mailboxes.to_shards(ShardMessage::Cluster)).await;
-    // The controller moves leadership away first, while this broker still serves.
-    let (reply, answer) = oneshot();
-    let told = async {
+    // The controller moves leadership away first, while this broker still serves requests.
+    let (reply, response) = oneshot();
+    let shutdown = async {
         let _ = mailboxes.control.send(ControlMessage::Stop { reply }).await;
-        answer.await
+        response.await
     };
-    if timeout(STOP_LIMIT, told).await.is_err() {
-        warn!("the controller did not let this broker go in time");
+    if timeout(SHUTDOWN_TIMEOUT, shutdown).await.is_err() {
+        warn!("timed out waiting for the controller to complete the controlled shutdown");
     }
-    let stopped = timeout(STOP_LIMIT, broker).await.map_or(None, |stopped| stopped.broker_epoch);
-    let is_saved = home.end_saving(saving).await;
-    let state = stop_shards(&mailboxes).await.filter(|_| is_saved);
+    let stopped = timeout(SHUTDOWN_TIMEOUT, broker).await.map_or(None, |stopped| stopped.broker_epoch);
+    let is_loop_stopped = log_dir.stop_checkpoint_loop(checkpoint_task).await;
+    let state = stop_shards(&mailboxes).await.filter(|_| is_loop_stopped);
     stop_combiner(&mailboxes).await;
-    if home.state.has_failed.load(Ordering::Relaxed) {
-        return Err("the log folder failed before every log was closed: see the line above".to_owned());
+    if log_dir.state.has_failed.load(Ordering::Relaxed) {
+        return Err(ServerError::LogDirFailed);
     }
-    if let Err(why) = home.leave(state, stopped).await {
-        warn!("the state of a clean stop could not be written; the next start recovers: {why}");
+    if let Err(error) = log_dir.close(state, stopped).await {
+        warn!(%error, "failed to record the clean shutdown; the next start will recover the logs");
     }
     info!("stopped");
     Ok(())
 }
 
-/// Where to listen; a host name is not looked up: a listener binds an address or every address.
-fn socket_addresses(listeners: &[Listener]) -> Result<Vec<SocketAddr>, String> {
+/// Returns the addresses to bind. Host names other than `localhost` are not resolved.
+fn socket_addresses(listeners: &[Listener]) -> Result<Vec<SocketAddr>, ServerError> {
     let one = |listener: &Listener| {
         let host = match listener.host.as_str() {
             "" => "0.0.0.0",
             "localhost" => "127.0.0.1",
             host => host,
         };
-        let ip = host.parse().map_err(|_| {
-            format!("listener {}: `{host}` is no IP address; name hosts in advertised.listeners", listener.name)
-        })?;
+        let ip = host
+            .parse()
+            .map_err(|_| ServerError::InvalidListenerHost { listener: listener.name.clone(), host: host.to_owned() })?;
         Ok(SocketAddr::new(ip, listener.port))
     };
     listeners.iter().map(one).collect()
 }
 
-fn serve_http(host: &str, port: u16, registry: Registry, status: Rc<dyn Fn() -> StatusPage>) -> Result<(), String> {
+fn serve_http(
+    host: &str,
+    port: u16,
+    registry: Registry,
+    status: Rc<dyn Fn() -> StatusPage>,
+) -> Result<(), ServerError> {
     let listener = Listener { name: "http".to_owned(), host: host.to_owned(), port };
     for address in socket_addresses(&[listener])? {
         http::serve(address, registry.clone(), status.clone())
-            .map_err(|why| format!("cannot serve http on {address}: {why}"))?;
+            .map_err(|source| ServerError::Http { address, source })?;
     }
     Ok(())
 }
@@ -380,7 +395,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs a process of this node on the machine's folder for a while; how it ended.
+    /// Runs a process on the machine's log directory for a few seconds, stops it, and returns how it ended.
     fn run_process(world: &World, machine: &sakia_io::sim::Machine, role: FolderRole, node: &str) -> Ended {
         let texts = [
             ("process.roles", role.name()),
@@ -411,26 +426,30 @@ mod tests {
         world.run_for(Duration::from_secs(5));
         running.stop();
         let ended = world.run_until(Duration::from_secs(20), |_| machine.running_shards() == 0);
-        ended.expect("it ends when it is told to");
+        ended.expect("the process stops on request");
         running.join()
     }
 
     #[test]
-    fn the_folder_of_another_node_or_role_is_refused_and_a_controllers_is_marked() {
+    fn log_dir_of_another_node_or_role_is_rejected() {
         let world = World::new(3);
         let machine = world.machine("machine");
         assert_eq!(run_process(&world, &machine, FolderRole::Controller, "3"), Ended::Stopped);
-        let mark = machine.disk().content("/data/meta.properties").expect("it names its node");
+        let mark = machine.disk().content("/data/meta.properties").expect("the controller wrote its identity");
         let identity = sakia_log::checkpoint::FolderIdentity::decode(&mark).unwrap();
         assert_eq!((identity.node.get(), identity.role), (3, FolderRole::Controller));
         assert_eq!(run_process(&world, &machine, FolderRole::Controller, "4"), Ended::Failed, "another node");
         assert_eq!(run_process(&world, &machine, FolderRole::Broker, "3"), Ended::Failed, "another role");
-        assert_eq!(run_process(&world, &machine, FolderRole::Controller, "3"), Ended::Stopped, "its own");
+        assert_eq!(
+            run_process(&world, &machine, FolderRole::Controller, "3"),
+            Ended::Stopped,
+            "the same node and role"
+        );
         assert_eq!(machine.disk().content("/data/meta.properties").unwrap(), mark);
     }
 
     #[test]
-    fn a_process_that_cannot_go_on_ends_all_its_threads() {
+    fn fatal_error_stops_all_threads() {
         let texts = [
             ("process.roles", "broker"),
             ("node.id", "1"),
@@ -439,7 +458,7 @@ mod tests {
             ("listeners", "PLAINTEXT://:9092"),
             ("advertised.listeners", "PLAINTEXT://broker:9092"),
             ("controller.quorum.voters", "9@control:9093"),
-            // Found out when everything runs: a host is not looked up.
+            // Host names are not resolved, so this fails after all threads have started.
             ("http.host", "nowhere"),
         ];
         let texts: BTreeMap<String, String> = texts.map(|(name, value)| (name.to_owned(), value.to_owned())).into();

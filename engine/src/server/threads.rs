@@ -1,20 +1,17 @@
-//! The threads of a broker process: how they are started, and how they end.
-//!
-//! Path: `run_broker` makes the mailboxes, starts the owner shards and the combiner; at the end they are stopped in the order
-//! in which nothing is lost, or halted at once when the process cannot go on.
+//! Starts and stops a broker's shard threads and its combiner thread.
 
 use std::future::Future;
-use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use sakia_config::Settings;
-use sakia_io::{Receiver, Reply, Sender, ShardHandle, ShardSpec, Signal, Spawner, oneshot, timeout};
+use sakia_io::{Receiver, Reply, Sender, ShardHandle, ShardMain, ShardSpec, Signal, Spawner, oneshot, timeout};
 use tracing::warn;
 
-use super::log_dir::join;
+use super::error::ServerError;
+use super::log_dir::merge_checkpoint;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use super::{StoreFactory, shard};
 use crate::counters::BrokerCounters;
@@ -24,14 +21,14 @@ use crate::remote_wal::combiner::{BucketState, CombinerStart};
 use crate::remote_wal::messages::CombinerMessage;
 use crate::replica_manager::FolderState;
 use crate::replica_manager::messages::ShardCheckpoint;
-use crate::server::STOP_LIMIT;
+use crate::server::SHUTDOWN_TIMEOUT;
 use crate::server::shard::ShardStart;
 use crate::tiered_storage::SharedTier;
 
-/// Handles of the threads beside the control shard.
-pub(super) type Handles = Arc<Mutex<Vec<ShardHandle>>>;
+/// The handles of all threads other than the control thread.
+pub(super) type ThreadHandles = Arc<Mutex<Vec<ShardHandle>>>;
 
-/// What the threads of a broker share.
+/// Starts threads with the state that all of them share.
 pub(super) struct Threads<'a> {
     pub(super) spawner: &'a dyn Spawner,
     pub(super) settings: &'a Arc<Settings>,
@@ -39,11 +36,11 @@ pub(super) struct Threads<'a> {
     pub(super) counters: Arc<BrokerCounters>,
     pub(super) bucket: BucketState,
     pub(super) failure: &'a Signal,
-    pub(super) handles: &'a Handles,
+    pub(super) handles: &'a ThreadHandles,
 }
 
-/// What only owner shards need.
-pub(super) struct ForShards {
+/// The state that only the shards need.
+pub(super) struct ShardResources {
     pub(super) folder: FolderState,
     pub(super) checkpoint: Sender<Reply<()>>,
     pub(super) listen: Vec<SocketAddr>,
@@ -51,23 +48,23 @@ pub(super) struct ForShards {
     pub(super) tier: Option<SharedTier>,
 }
 
-/// What only the combiner needs.
-pub(super) struct ForCombiner {
+/// The state that only the combiner needs.
+pub(super) struct CombinerResources {
     pub(super) store: StoreFactory,
     pub(super) prefix: String,
     pub(super) metadata_index: Arc<AtomicI64>,
 }
 
 impl Threads<'_> {
-    /// Starts the owner shards, and the combiner if there is a bucket. Those that were started when one could not be are for
-    /// the caller to `halt`.
+    /// Starts the shards, and the combiner if the remote WAL is enabled. After an error, the caller must [`halt`] the
+    /// threads that did start.
     pub(super) fn start(
         &self,
         shards: Vec<Receiver<ShardMessage>>,
-        with: &ForShards,
+        resources: &ShardResources,
         combiner: Receiver<CombinerMessage>,
-        bucket: Option<ForCombiner>,
-    ) -> Result<(), String> {
+        bucket: Option<CombinerResources>,
+    ) -> Result<(), ServerError> {
         let sessions = Arc::new(AtomicU64::new(1));
         let connections = Arc::new(AtomicUsize::new(0));
         for (number, inbox) in shards.into_iter().enumerate() {
@@ -77,28 +74,27 @@ impl Threads<'_> {
                 inbox,
                 mailboxes: self.mailboxes.clone(),
                 counters: self.counters.clone(),
-                folder: with.folder.clone(),
-                checkpoint: with.checkpoint.clone(),
-                listen: with.listen.clone(),
-                applied: with.applied[number].clone(),
+                folder: resources.folder.clone(),
+                checkpoint: resources.checkpoint.clone(),
+                listen: resources.listen.clone(),
+                applied: resources.applied[number].clone(),
                 failure: self.failure.clone(),
                 bucket: self.bucket.clone(),
                 sessions: sessions.clone(),
                 connections: connections.clone(),
-                tier: with.tier.clone(),
+                tier: resources.tier.clone(),
             };
             let cpu = self.settings.shard_cpus.get(number).copied();
             let spec = ShardSpec { name: format!("shard-{number}"), cpu };
-            self.keep(self.spawner.start(spec, Box::new(move || Box::pin(shard::run(start)))))
-                .map_err(|why| format!("cannot start shard {number}: {why}"))?;
+            self.spawn(spec, Box::new(move || Box::pin(shard::run(start))))?;
         }
         let Some(bucket) = bucket else { return Ok(()) };
-        self.start_combiner(combiner, bucket).map_err(|why| format!("cannot start the combiner: {why}"))
+        self.start_combiner(combiner, bucket)
     }
 
-    /// The stores are made on the combiner's own thread.
-    fn start_combiner(&self, inbox: Receiver<CombinerMessage>, bucket: ForCombiner) -> io::Result<()> {
-        let ForCombiner { store, prefix, metadata_index } = bucket;
+    /// Starts the combiner. Object stores are not `Send`, so they are created on its thread.
+    fn start_combiner(&self, inbox: Receiver<CombinerMessage>, bucket: CombinerResources) -> Result<(), ServerError> {
+        let CombinerResources { store, prefix, metadata_index } = bucket;
         let start = CombinerStart {
             settings: self.settings.clone(),
             inbox,
@@ -113,60 +109,63 @@ impl Threads<'_> {
         let main = Box::new(move || -> Pin<Box<dyn Future<Output = ()>>> {
             Box::pin(async move { combiner::run(start, store()).await })
         });
-        self.keep(self.spawner.start(spec, main))
+        self.spawn(spec, main)
     }
 
-    fn keep(&self, started: io::Result<ShardHandle>) -> io::Result<()> {
-        self.handles.lock().unwrap_or_else(PoisonError::into_inner).push(started?);
+    fn spawn(&self, spec: ShardSpec, main: ShardMain) -> Result<(), ServerError> {
+        let name = spec.name.clone();
+        let handle = self.spawner.start(spec, main).map_err(|source| ServerError::SpawnThread { name, source })?;
+        self.handles.lock().unwrap_or_else(PoisonError::into_inner).push(handle);
         Ok(())
     }
 }
 
-/// Closes every log, all shards at once; gives what the checkpoint files are to hold. A shard that does not end in time is
-/// left: its next start recovers.
+/// Stops all shards in parallel and returns their final checkpoint entries.
+///
+/// Returns `None` if a shard does not stop in time. The next start then recovers the logs.
 pub(super) async fn stop_shards(mailboxes: &Mailboxes) -> Option<ShardCheckpoint> {
-    let mut answers = Vec::new();
-    let mut whole = ShardCheckpoint { rows: Vec::new(), is_complete: true };
-    let asked = timeout(STOP_LIMIT, async {
+    let mut responses = Vec::new();
+    let mut merged = ShardCheckpoint { rows: Vec::new(), is_complete: true };
+    let stopping = timeout(SHUTDOWN_TIMEOUT, async {
         for shard in mailboxes.shards.iter() {
-            let (reply, answer) = oneshot();
+            let (reply, response) = oneshot();
             shard.send(ShardMessage::Stop { reply }).await.ok()?;
-            answers.push(answer);
+            responses.push(response);
         }
-        for answer in answers {
-            join(&mut whole, answer.await?);
+        for response in responses {
+            merge_checkpoint(&mut merged, response.await?);
         }
         Some(())
     });
-    let stopped = asked.await;
+    let stopped = stopping.await;
     if !matches!(stopped, Ok(Some(()))) {
-        warn!("a shard did not stop in time");
+        warn!("timed out waiting for a shard to stop");
         return None;
     }
-    Some(whole)
+    Some(merged)
 }
 
-/// Lets what is in flight to the bucket end.
+/// Stops the combiner after its requests in flight have finished.
 pub(super) async fn stop_combiner(mailboxes: &Mailboxes) {
     let Some(combiner) = &mailboxes.combiner else { return };
-    let (reply, answer) = oneshot();
-    let asked = timeout(STOP_LIMIT, async {
+    let (reply, response) = oneshot();
+    let stopping = timeout(SHUTDOWN_TIMEOUT, async {
         let _ = combiner.send(CombinerMessage::Stop { reply }).await;
-        answer.await
+        response.await
     });
-    if asked.await.is_err() {
-        warn!("objects were in flight when the combiner was stopped");
+    if stopping.await.is_err() {
+        warn!("timed out waiting for the combiner to finish its uploads");
     }
 }
 
-/// Ends all threads at once: the process cannot go on, and what goes on would acknowledge (R6).
+/// Stops all threads immediately after a fatal error, so that nothing more is acknowledged (R6).
 pub(super) async fn halt(mailboxes: &Mailboxes) {
     for shard in mailboxes.shards.iter() {
-        // One that is gone, or does not take messages any more, ends with the process.
-        let _ = timeout(STOP_LIMIT, shard.send(ShardMessage::Halt)).await;
+        // A shard that has stopped reading its mailbox ends with the process.
+        let _ = timeout(SHUTDOWN_TIMEOUT, shard.send(ShardMessage::Halt)).await;
     }
     if let Some(combiner) = &mailboxes.combiner {
         let (reply, _) = oneshot();
-        let _ = timeout(STOP_LIMIT, combiner.send(CombinerMessage::Stop { reply })).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, combiner.send(CombinerMessage::Stop { reply })).await;
     }
 }
