@@ -9,7 +9,7 @@ use std::time::Duration;
 use sakia_benches::{Per, holds, time};
 use sakia_engine::counters::BrokerCounters;
 use sakia_engine::counters::replicas::{LedFigures, PartitionFigures};
-use sakia_engine::tiered_storage::metrics::{ClientCosts, ClientFamilies};
+use sakia_engine::tiered_storage::{ClientCosts, ClientFamilies};
 use sakia_metrics::{Description, LATENCY_MICROS, Registry, Unit};
 use sakia_remote::cost::S3_STANDARD;
 use sakia_remote::limits::TIER_PART_BYTES;

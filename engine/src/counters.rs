@@ -6,13 +6,9 @@ pub mod page;
 pub mod replicas;
 pub mod requests;
 
-use std::sync::Arc;
-
 use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, Registry, Unit};
 use sakia_network::metrics::SocketCounters;
 
-use crate::tiered_storage::metrics::{ClientFamilies, TierGauges};
-use crate::tiered_storage::task_metrics::TierWork;
 use bill::BillCounters;
 use copies::CopyCounters;
 use replicas::{GroupGauges, ReplicaCounters, WaitingGauges};
@@ -188,12 +184,8 @@ pub struct BrokerCounters {
     pub bill: BillCounters,
     /// What a read replica does.
     pub copies: CopyCounters,
-    /// Who reads the slow store.
-    pub tier_clients: ClientFamilies,
-    /// What topics have there.
-    pub tier: TierGauges,
-    /// How busy the broker is with it.
-    pub tier_work: Arc<TierWork>,
+    /// Fetches that timed out while they waited for records from an object store.
+    pub expired_remote_fetches: Counter,
 }
 
 /// A topic's handles, kept by its partitions so that counting takes no lock.
@@ -245,8 +237,6 @@ pub struct TierReadCounters {
     pub requests: Counter,
     /// Those that gave nothing.
     pub errors: Counter,
-    /// What is counted of all topics together.
-    pub work: Arc<TierWork>,
 }
 
 impl BrokerCounters {
@@ -266,12 +256,7 @@ impl BrokerCounters {
             failed_produce_requests: next(),
             fetch_requests: next(),
             failed_fetch_requests: next(),
-            tier_reads: TierReadCounters {
-                bytes: next(),
-                requests: next(),
-                errors: next(),
-                work: self.tier_work.clone(),
-            },
+            tier_reads: TierReadCounters { bytes: next(), requests: next(), errors: next() },
             tier_copy_bytes: next(),
             tier_copies: next(),
             tier_copy_errors: next(),
@@ -355,9 +340,7 @@ impl BrokerCounters {
             ),
             bill: BillCounters::new(registry),
             copies: CopyCounters::new(registry),
-            tier_clients: ClientFamilies::new(registry),
-            tier: TierGauges::new(registry),
-            tier_work: Arc::new(TierWork::new(registry)),
+            expired_remote_fetches: registry.counters(Description::new("kafka_server_delayedremotefetchmetrics_expires_total", "Fetches that timed out while waiting for records from tiered storage.").kafka("kafka.server:type=DelayedRemoteFetchMetrics,name=ExpiresPerSec")).with(&[]),
         }
     }
 }

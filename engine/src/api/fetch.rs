@@ -186,7 +186,7 @@ async fn consumer(
                 continue;
             }
         } else if awaits_tier && expired {
-            context.counters.tier_work.expired_fetches.increment();
+            context.counters.expired_remote_fetches.increment();
         }
         room.settle(bytes);
         // With less room than it asked for, waiting would not bring it to its minimum.

@@ -6,6 +6,7 @@ use sakia_controller::server as controller;
 use sakia_metrics::{Described, Registry};
 
 use crate::counters::BrokerCounters;
+use crate::tiered_storage::TieredStorageMetrics;
 
 /// The page. `more` registers what the program counts beside the broker.
 #[must_use]
@@ -15,7 +16,7 @@ pub fn markdown(more: impl FnOnce(&Registry)) -> String {
         register(&registry);
         registry.describe()
     };
-    let broker = families(&|registry| drop(BrokerCounters::new(registry)));
+    let broker = families(&|registry| drop((BrokerCounters::new(registry), TieredStorageMetrics::new(registry))));
     let controller = families(&controller::register_gauges);
     let process = Registry::new();
     more(&process);

@@ -31,7 +31,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use sakia_config::{Listener, Settings, TierSettings};
+use sakia_config::{Listener, Settings};
 use sakia_controller::server::ControllerProcess;
 use sakia_controller::{Controller, server as controller};
 use sakia_io::sync::select::{Either, either};
@@ -52,8 +52,7 @@ use crate::remote_wal::combiner::BucketState;
 use crate::remote_wal::messages::CombinerMessage;
 use crate::server::http::StatusPage;
 use crate::server::log_dir::MAX_CHECKPOINT_REQUESTS;
-use crate::tiered_storage::metrics::ClientCosts;
-use crate::tiered_storage::{Quota, SharedTier, TierStore};
+use crate::tiered_storage::{SharedTier, TierStore, TieredStorageMetrics};
 use log_dir::LogDir;
 use mailboxes::{Mailboxes, ShardMessage};
 use threads::{CombinerResources, ShardResources, ThreadHandles, Threads, halt, stop_combiner, stop_shards};
@@ -246,16 +245,8 @@ async fn run_broker(start: BrokerStart, stop: Signal, handles: ThreadHandles) ->
         image: Rc::default(),
     };
     let counters = Arc::new(BrokerCounters::new(&registry));
-    let tier = tier.map(|store| {
-        let TierSettings { clients_max, prices, copy_quota, fetch_quota, .. } = settings.tier.clone();
-        let costs = clients_max.map(|max| Arc::new(ClientCosts::new(counters.tier_clients.clone(), max, prices)));
-        SharedTier {
-            store,
-            costs,
-            copy_quota: Arc::new(Quota::new(copy_quota)),
-            fetch_quota: Arc::new(Quota::new(fetch_quota)),
-        }
-    });
+    let tier_metrics = TieredStorageMetrics::new(&registry);
+    let tier = tier.map(|store| SharedTier::new(store, &settings.tier, tier_metrics));
     let threads = Threads {
         spawner: &*spawner,
         settings: &settings,

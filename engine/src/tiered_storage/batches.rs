@@ -10,7 +10,7 @@ use crate::partition::remote_reader::ReadBounds;
 
 /// What a part has of it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Found {
+pub(crate) enum Found {
     /// These bytes, whole batches, and the offset behind them.
     Batches(Range<usize>, Offset),
     /// There is a batch, but a bound leaves no room for it.
@@ -21,7 +21,7 @@ pub enum Found {
 
 /// Picks from the batches of a part, whose checksum was right.
 #[must_use]
-pub fn select(bytes: &[u8], wanted: ReadBounds) -> Found {
+pub(crate) fn select(bytes: &[u8], wanted: ReadBounds) -> Found {
     let mut taken: Option<(Range<usize>, Offset)> = None;
     for StoredBatch { header: batch, position: at, .. } in headers(bytes) {
         let end = at + batch.len;

@@ -163,7 +163,7 @@ async fn wait_for_quota(task: &LeaderTask) -> Result<(), TieringError> {
         if wait.is_zero() {
             return Ok(());
         }
-        task.service.replicas.counters.tier_work.copy_throttle.record(wait, at);
+        task.service.metrics.tasks.copy_throttle.record(wait, at);
         sleep(wait.min(MAX_QUOTA_SLEEP)).await;
     }
 }

@@ -22,8 +22,8 @@ use sakia_protocol::ids::{PartitionIndex, PartitionKey, Uuid};
 use sakia_remote::tier::Contents;
 use tracing::{debug, warn};
 
+use super::lru::Recency;
 use super::segment_catalog::LAST_ID;
-use crate::tiered_storage::lru::Recency;
 
 /// Kafka's name for it.
 const FOLDER: &str = "remote-log-index-cache";
@@ -38,7 +38,7 @@ const BLOCK_BYTES: u64 = 4096;
 type Name = (PartitionKey, Uuid);
 
 /// The files of one shard.
-pub struct ContentsFiles {
+pub(super) struct ContentsFiles {
     folder: PathBuf,
     bytes_max: u64,
     held: RefCell<Held>,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Things by their last use.
-pub struct Recency<T> {
+pub(super) struct Recency<T> {
     used: BTreeMap<T, u64>,
     by_use: BTreeMap<u64, T>,
     clock: u64,

@@ -15,13 +15,14 @@
 
 pub(crate) mod batches;
 mod copier;
+mod cost_attribution;
 mod error;
 mod expiration;
 mod index_cache;
 mod leader_task;
 mod lru;
 mod metadata_topic;
-pub mod metrics;
+mod metrics;
 mod orphan_cleanup;
 mod partitions;
 mod prefetch;
@@ -33,10 +34,11 @@ mod retry;
 mod segment_catalog;
 mod service;
 mod store;
-pub mod task_metrics;
+mod task_metrics;
 
+pub use cost_attribution::{ClientCosts, ClientFamilies};
+pub use metrics::TieredStorageMetrics;
 pub use prefetch::PREFETCH_PARTS;
-pub use quota::Quota;
 pub use retry::patiently;
 pub use segment_catalog::{Taken, TierIndex, Tiered, agreed_end};
 pub use service::TieredStorage;

@@ -12,7 +12,7 @@ const SECOND_NS: u128 = 1_000_000_000;
 
 /// What was used of a quota.
 #[derive(Debug)]
-pub struct Quota {
+pub(super) struct Quota {
     settings: QuotaSettings,
     /// Until when the quota is used up, in nanoseconds of the monotonic clock.
     used_until: AtomicU64,

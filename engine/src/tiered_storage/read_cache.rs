@@ -20,13 +20,14 @@ use sakia_remote::tier::{Contents, TierSpace};
 use sakia_remote::{ObjectKey, ObjectStore, StoreError};
 use tracing::warn;
 
+use super::cost_attribution::ClientCosts;
 use super::index_cache::ContentsFiles;
+use super::lru::Recency;
 use super::patiently;
 use super::quota::Quota;
 use super::segment_catalog::Tiered;
+use super::task_metrics::TierWork;
 use crate::counters::TierReadCounters;
-use crate::tiered_storage::lru::Recency;
-use crate::tiered_storage::metrics::ClientCosts;
 
 /// How long a downloaded object that nobody has read yet is protected from eviction, and how long a queued download
 /// keeps its place without being requested again.
@@ -54,7 +55,7 @@ const STALLED_LOOK: Duration = Duration::from_millis(10);
 
 /// What there is of a piece.
 #[derive(Clone, Debug)]
-pub enum Got<T> {
+pub(super) enum Got<T> {
     /// It is here.
     Here(T),
     /// It is on its way, or waits for room, for the quota, or for a store that refuses to give it: ask again when something has arrived.
@@ -121,7 +122,7 @@ struct Held {
 }
 
 /// The slow store as the readers of one shard see it.
-pub struct TierReads {
+pub(super) struct TierReads {
     store: Rc<dyn ObjectStore>,
     space: OnceCell<TierSpace>,
     bytes_max: usize,
@@ -129,11 +130,12 @@ pub struct TierReads {
     held: RefCell<Held>,
     files: Rc<ContentsFiles>,
     costs: Option<Arc<ClientCosts>>,
+    metrics: Arc<TierWork>,
 }
 
 /// A part of a segment.
 #[derive(Clone, Copy)]
-pub struct PartPlace<'a> {
+pub(super) struct PartPlace<'a> {
     /// Whose segment it is.
     pub key: &'a PartitionKey,
     /// The segment.
@@ -156,7 +158,7 @@ struct Order {
 
 /// For whom the store is read.
 #[derive(Clone)]
-pub struct Payer {
+pub(super) struct Payer {
     /// Name of a client, or of the broker itself, as a label has it. `None`: they are not told apart.
     pub client_id: Option<Arc<str>>,
     /// Name of the topic.
@@ -174,8 +176,18 @@ impl TierReads {
         quota: Arc<Quota>,
         files: Rc<ContentsFiles>,
         costs: Option<Arc<ClientCosts>>,
+        metrics: Arc<TierWork>,
     ) -> Rc<Self> {
-        Rc::new(Self { store, space: OnceCell::new(), bytes_max, quota, held: RefCell::default(), files, costs })
+        Rc::new(Self {
+            store,
+            space: OnceCell::new(),
+            bytes_max,
+            quota,
+            held: RefCell::default(),
+            files,
+            costs,
+            metrics,
+        })
     }
 
     /// The cluster is known, and with it the names of its segments.
@@ -286,7 +298,7 @@ impl TierReads {
         let (at, is_part) = (now().as_duration(), order.name.1 != Piece::Contents);
         let wait = self.quota.wait(at);
         if is_part && !wait.is_zero() {
-            order.payer.counters.work.read_throttle.record(wait, at);
+            self.metrics.read_throttle.record(wait, at);
         }
         let is_next = !is_part || self.held.borrow().stalled.is_empty();
         if is_next && self.admit(&order) {
@@ -383,9 +395,7 @@ impl TierReads {
             }
         }
     }
-}
 
-impl TierReads {
     /// One attempt, counted as the store bills it. What came otherwise than it was written counts as an error.
     async fn get(&self, order: &Order) -> Result<What, StoreError> {
         let Payer { client_id, topic, counters } = &order.payer;
@@ -409,7 +419,7 @@ impl TierReads {
             Ok(bytes) => counters.bytes.add(bytes),
             Err(_) => counters.errors.increment(),
         }
-        counters.work.read_micros.record_time(took);
+        self.metrics.read_micros.record_time(took);
         if let Some((costs, client_id)) = client {
             costs.ended(client_id, topic, outcome, took);
         }

@@ -22,7 +22,7 @@ use sakia_remote::tier::Contents;
 
 use super::Tiered;
 use super::batches::{Found, select};
-use super::metrics::BROKER;
+use super::cost_attribution::BROKER;
 use super::partitions::TieredPartition;
 use super::prefetch::prefetch;
 use super::read_cache::{Got, PartPlace, Payer, TierReads};

@@ -11,7 +11,7 @@ use super::segment_catalog::Tiered;
 
 /// The log as it stands.
 #[derive(Clone, Copy, Debug)]
-pub struct Extent {
+pub(super) struct Extent {
     /// Its first offset.
     pub start: Offset,
     /// Bytes that are not in the store.
@@ -21,7 +21,12 @@ pub struct Extent {
 /// Where the log starts once what is over its limits is gone. `segments` are those of its lineage, by offset, each with where the log parts
 /// from it.
 #[must_use]
-pub fn start_after(segments: &[(Rc<Tiered>, Offset)], limits: RetentionSettings, log: Extent, now_ms: i64) -> Offset {
+pub(super) fn start_after(
+    segments: &[(Rc<Tiered>, Offset)],
+    limits: RetentionSettings,
+    log: Extent,
+    now_ms: i64,
+) -> Offset {
     let age_ms = limits.age.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
     let mut left = segments.iter().fold(log.uncopied_bytes, |sum, (tiered, _)| sum + u64::from(tiered.segment.length));
     let mut start = log.start;

@@ -19,11 +19,12 @@ use sakia_remote::tier::TierSpace;
 use super::index_cache::ContentsFiles;
 use super::leader_task::LeaderTask;
 use super::metadata_topic::MetadataTopic;
-use super::metrics::{TierFigures, millionths, saturating_i64};
+use super::metrics::{TierFigures, TieredStorageMetrics, millionths, saturating_i64};
 use super::partitions::{TieredPartition, TieredPartitions};
+use super::quota::Quota;
 use super::read_cache::TierReads;
 use super::reader::SegmentReader;
-use super::{Quota, SharedTier, Tiered, expiration, orphan_cleanup};
+use super::{SharedTier, Tiered, expiration, orphan_cleanup};
 use crate::partition::Partition;
 use crate::partition::remote_reader::{
     ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
@@ -62,6 +63,7 @@ pub struct TieredStorage {
     lookup_permits: Rc<Room>,
     pub(super) copy_quota: Arc<Quota>,
     throttle: Rc<RightOfWay>,
+    pub(super) metrics: Arc<TieredStorageMetrics>,
     /// The remote bytes of the whole broker, integrated over time, for the storage cost. Only shard 0 updates it.
     byte_seconds: Cell<f64>,
 }
@@ -69,7 +71,7 @@ pub struct TieredStorage {
 impl TieredStorage {
     /// Creates the service and registers it with the replica manager. No partition may be open yet.
     pub(crate) fn new(replicas: Rc<ReplicaManager>, shared: &SharedTier) -> Rc<Self> {
-        let SharedTier { store, costs, copy_quota, fetch_quota } = shared.clone();
+        let SharedTier { store, costs, copy_quota, fetch_quota, metrics } = shared.clone();
         let (config, shards) = (replicas.settings.clone(), replicas.placement.shard_count());
         let client = (store.open)();
         let cache_bytes = (READ_CACHE_BYTES / shards).max(MIN_READ_CACHE_BYTES_PER_SHARD);
@@ -81,7 +83,14 @@ impl TieredStorage {
             metadata_topic: MetadataTopic::new(replicas.clone(), partitions.clone(), index_cache.clone()),
             replicas,
             partitions,
-            read_cache: TierReads::new(read_client, cache_bytes, fetch_quota, index_cache.clone(), costs),
+            read_cache: TierReads::new(
+                read_client,
+                cache_bytes,
+                fetch_quota,
+                index_cache.clone(),
+                costs,
+                metrics.tasks.clone(),
+            ),
             index_cache,
             store: client.counting(Purpose::Tier),
             prefix: store.prefix,
@@ -89,6 +98,7 @@ impl TieredStorage {
             lookup_permits: Room::new(MAX_CONCURRENT_LOOKUPS),
             copy_quota,
             throttle: Rc::default(),
+            metrics,
             byte_seconds: Cell::default(),
         });
         let reader: Weak<Self> = Rc::downgrade(&service);
@@ -157,7 +167,7 @@ impl TieredStorage {
     }
 
     fn publish_stats(&self, state: &TieredPartition, stats: Option<TierFigures>) {
-        self.replicas.counters.tier.change(state.topic(), state.published_stats.replace(stats), stats);
+        self.metrics.topics.change(state.topic(), state.published_stats.replace(stats), stats);
     }
 
     async fn run_metrics_loop(self: Rc<Self>) {
@@ -170,7 +180,7 @@ impl TieredStorage {
     /// Updates the gauges of this shard's tasks and, on shard 0, the broker's cost.
     fn publish_metrics(&self) {
         let shard = self.replicas.id.index().to_string();
-        let (metrics, (queued_reads, read_idle_ratio)) = (&self.replicas.counters.tier_work, self.read_cache.load());
+        let (metrics, (queued_reads, read_idle_ratio)) = (&self.metrics.tasks, self.read_cache.load());
         metrics.reads_put_off.with(&[&shard]).set(saturating_i64(queued_reads));
         metrics.reads_idle.with(&[&shard]).set(millionths(read_idle_ratio));
         metrics.copies_idle.with(&[&shard]).set(millionths(self.copy_permits.free()));
@@ -186,7 +196,7 @@ impl TieredStorage {
     fn publish_cost(&self) {
         let (requests, prices) = (self.store.counters(), &self.replicas.settings.tier.prices);
         #[expect(clippy::cast_precision_loss, reason = "a cost estimate does not need byte precision")]
-        let stored_bytes = self.replicas.counters.tier.bytes() as f64;
+        let stored_bytes = self.metrics.topics.bytes() as f64;
         self.byte_seconds.set(self.byte_seconds.get() + stored_bytes * METRICS_INTERVAL.as_secs_f64());
         let metrics = &self.replicas.counters.bill;
         metrics.prices.with(&[&prices.source]).set(1);
@@ -260,7 +270,7 @@ impl RemoteReader for TieredStorage {
             let reader = SegmentReader::for_client(&self.read_cache, &state, query.client_id);
             timeout(query.timeout, reader.offset_for_timestamp(&query, &self.lookup_permits)).await.unwrap_or_else(
                 |_| {
-                    self.replicas.counters.tier_work.expired_searches.increment();
+                    self.metrics.tasks.expired_searches.increment();
                     Err(ErrorCode::RequestTimedOut)
                 },
             )

@@ -5,10 +5,12 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use sakia_config::TierSettings;
 use sakia_remote::ObjectStore;
 
+use super::cost_attribution::ClientCosts;
+use super::metrics::TieredStorageMetrics;
 use super::quota::Quota;
-use crate::tiered_storage::metrics::ClientCosts;
 
 /// The slow store of a process: each owner shard has a client of its own.
 #[derive(Clone)]
@@ -22,9 +24,23 @@ pub struct TierStore {
 /// The slow store with what the shards of a process share of it.
 #[derive(Clone)]
 pub(crate) struct SharedTier {
-    pub(crate) store: TierStore,
+    pub(super) store: TierStore,
     /// Who reads it, where clients are told apart.
-    pub(crate) costs: Option<Arc<ClientCosts>>,
-    pub(crate) copy_quota: Arc<Quota>,
-    pub(crate) fetch_quota: Arc<Quota>,
+    pub(super) costs: Option<Arc<ClientCosts>>,
+    pub(super) copy_quota: Arc<Quota>,
+    pub(super) fetch_quota: Arc<Quota>,
+    pub(super) metrics: Arc<TieredStorageMetrics>,
+}
+
+impl SharedTier {
+    pub(crate) fn new(store: TierStore, config: &TierSettings, metrics: TieredStorageMetrics) -> Self {
+        let new_costs = |max| Arc::new(ClientCosts::new(metrics.clients.clone(), max, config.prices.clone()));
+        Self {
+            store,
+            costs: config.clients_max.map(new_costs),
+            copy_quota: Arc::new(Quota::new(config.copy_quota)),
+            fetch_quota: Arc::new(Quota::new(config.fetch_quota)),
+            metrics: Arc::new(metrics),
+        }
+    }
 }

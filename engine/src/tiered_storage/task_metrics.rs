@@ -10,7 +10,7 @@ use sakia_metrics::{Counter, Description, Gauge, Gauges, Histogram, Registry, ST
 const TURN: Duration = Duration::from_secs(30);
 
 /// Work of one broker.
-pub struct TierWork {
+pub(super) struct TierWork {
     /// Time of GETs for readers.
     pub read_micros: Histogram,
     /// Pieces that readers wait for and that are not being read yet, by shard.
@@ -23,8 +23,6 @@ pub struct TierWork {
     pub copy_throttle: Throttle,
     /// What the quota of reads holds up.
     pub read_throttle: Throttle,
-    /// Fetches that ended without the records they waited for.
-    pub expired_fetches: Counter,
     /// Searches by time that ended without an answer.
     pub expired_searches: Counter,
 }
@@ -70,11 +68,6 @@ impl TierWork {
             ),
             copy_throttle: Throttle::new(registry, &COPY_THROTTLE),
             read_throttle: Throttle::new(registry, &READ_THROTTLE),
-            expired_fetches: counter(
-                "kafka_server_delayedremotefetchmetrics_expires_total",
-                "kafka.server:type=DelayedRemoteFetchMetrics,name=ExpiresPerSec",
-                "Fetches that were answered before the records came from the slow store that they waited for.",
-            ),
             expired_searches: counter(
                 "kafka_server_delayedremotelistoffsetsmetrics_expires_total",
                 "kafka.server:type=DelayedRemoteListOffsetsMetrics,name=ExpiresPerSec",
@@ -114,7 +107,7 @@ const READ_THROTTLE: ThrottleNames = [
 ];
 
 /// How long a quota holds up those who come to it.
-pub struct Throttle {
+pub(super) struct Throttle {
     average: Gauge,
     longest: Gauge,
     recent: Mutex<Recent>,

@@ -41,7 +41,14 @@ impl Rig {
         (0..3).for_each(|number| bucket.overwrite(&space.part(&key, &segment, number), Bytes::from_static(RECORDS)));
         let quota = Arc::new(Quota::new(QuotaSettings { bytes_per_second, window: Duration::ZERO }));
         let files = ContentsFiles::new(Path::new("/data"), 1);
-        let reads = TierReads::new(Rc::new(bucket.client("broker")), BYTES_MAX, quota, files, None);
+        let reads = TierReads::new(
+            Rc::new(bucket.client("broker")),
+            BYTES_MAX,
+            quota,
+            files,
+            None,
+            Arc::new(TierWork::new(&Registry::new())),
+        );
         reads.begin(space);
         let counters = BrokerCounters::new(&Registry::new()).of_topic("cold").tier_reads;
         Self {
