@@ -1,4 +1,4 @@
-//! `sakia bucket`: the embedded S3-compatible server as a process.
+//! `sakia bucket`: runs the embedded S3-compatible server as its own process.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,25 +15,25 @@ use crate::stop::{self, Input};
 /// Arguments of `sakia bucket`.
 #[derive(Args)]
 pub(crate) struct BucketArguments {
-    /// Folder of its objects
+    /// Directory in which objects are stored
     #[arg(long)]
     data: PathBuf,
-    /// Port on 127.0.0.1
+    /// Port to listen on at 127.0.0.1
     #[arg(long, default_value_t = 9000)]
     port: u16,
-    /// Least milliseconds of a PUT
+    /// Minimum latency of a PUT request, in milliseconds
     #[arg(long, default_value_t = 5, value_name = "MS")]
     put_latency: u64,
-    /// Least milliseconds of any other request
+    /// Minimum latency of all other requests, in milliseconds
     #[arg(long, default_value_t = 4, value_name = "MS")]
     get_latency: u64,
-    /// What the end of standard input means
+    /// Whether to stop when standard input is closed
     #[arg(long, hide = true, value_enum, default_value_t = Input::Ignored)]
     input: Input,
 }
 
-/// Serves until a signal, or the end of a watched standard input. Objects are whole or absent at any moment, so there
-/// is nothing to wait for at the end.
+/// Serves requests until a signal arrives or a watched standard input is closed. Objects are written atomically, so
+/// shutdown does not need to wait for anything.
 pub(crate) fn run(arguments: &BucketArguments) -> Result<(), Failure> {
     start_lines();
     let config = BucketConfig {
@@ -46,8 +46,8 @@ pub(crate) fn run(arguments: &BucketArguments) -> Result<(), Failure> {
     stop::on_signal(heard.clone(), || ()).map_err(Failure::failed)?;
     stop::on_input_end(arguments.input, heard, ()).map_err(Failure::failed)?;
     let bucket = sakia_bucket::start(config).map_err(Failure::refused)?;
-    tracing::info!(address = %bucket.address(), data = %arguments.data.display(), "bucket listens");
-    // An error means that all senders are gone, which is a reason to stop as well.
+    tracing::info!(address = %bucket.address(), data = %arguments.data.display(), "bucket server is listening");
+    // An error means that all senders were dropped, which is also a reason to stop.
     let _ = stop.recv();
     drop(bucket);
     Ok(())

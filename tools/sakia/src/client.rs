@@ -1,6 +1,6 @@
-//! A small blocking client of the Kafka protocol, for the tools: one connection, one request at a time.
+//! A minimal blocking Kafka client for the admin commands. It has one connection and sends one request at a time.
 //!
-//! The version of each request is the newest that both sides know, from ApiVersions.
+//! Each request uses the highest version that both sides support, according to ApiVersions.
 
 use std::fmt;
 use std::io::{Read, Write};
@@ -20,19 +20,19 @@ use sakia_protocol::messages::produce::{ProduceRequest, ProduceResponse};
 
 use crate::failure::Failure;
 
-/// For connecting and for each answer.
+/// The timeout for connecting and for each response.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// After so long without an answer a person is told what is waited for.
+/// How long to wait for a response before printing a progress message.
 const SILENT_FOR: Duration = Duration::from_secs(2);
 
 const CONTROLLER_DOWN: &str = "; is the controller down?";
-const NO_KAFKA: &str = "what listens there does not speak Kafka's protocol; is it another port?";
+const NO_KAFKA: &str = "the server does not speak the Kafka protocol; check the port";
 
-/// Largest answer that is read.
+/// The maximum size of a response.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// The broker that is asked first.
+/// The address of a broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bootstrap {
     host: String,
@@ -72,7 +72,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Connects and learns what the broker speaks.
+    /// Connects to a broker and fetches its supported API versions.
     pub(crate) fn connect(address: &Bootstrap) -> Result<Self, Failure> {
         Self::connect_within(address, PATIENCE)
     }
@@ -87,7 +87,7 @@ impl Client {
                 Err(error) => last = Some(error),
             }
         }
-        Err(last.map_or_else(|| failed(&"the name has no address"), |error| failed(&error)))
+        Err(last.map_or_else(|| failed(&"the host name did not resolve to an address"), |error| failed(&error)))
     }
 
     fn greet(stream: TcpStream, address: &Bootstrap, patience: Duration) -> Result<Self, Failure> {
@@ -101,18 +101,18 @@ impl Client {
         Ok(client)
     }
 
-    /// Sends a request in the newest version that both sides know, and waits for the answer.
+    /// Sends a request with the highest version that both sides support, and waits for the response.
     pub(crate) fn ask<R: Request>(&mut self, request: &R) -> Result<R::Response, Failure> {
         let version = self.version(R::KEY)?;
         self.ask_in(request, version)
     }
 
-    /// Reads logs by the names of their topics: later versions know them by their ids.
+    /// Sends Fetch v12, the last version that identifies topics by name.
     pub(crate) fn ask_by_name(&mut self, request: &FetchRequest) -> Result<FetchResponse, Failure> {
         self.ask_in(request, 12)
     }
 
-    /// Writes to logs by the names of their topics.
+    /// Sends a Produce request with a version that identifies topics by name.
     pub(crate) fn produce_by_name(&mut self, request: &ProduceRequest) -> Result<ProduceResponse, Failure> {
         self.ask_in(request, 9)
     }
@@ -123,7 +123,7 @@ impl Client {
         let newest = theirs.map(|(_, min, max)| (*min.max(ours.start()), *max.min(ours.end())));
         match newest {
             Some((min, max)) if min <= max => Ok(max),
-            _ => Err(Failure::failed(format!("the broker at {} does not speak {}", self.address, key.name()))),
+            _ => Err(Failure::failed(format!("the broker at {} does not support {}", self.address, key.name()))),
         }
     }
 
@@ -137,7 +137,9 @@ impl Client {
         };
         let address = self.address.clone();
         let name = R::KEY.name();
-        let failed = |why: &dyn fmt::Display| Failure::failed(format!("{name} to the broker at {address}: {why}"));
+        let failed = |why: &dyn fmt::Display| {
+            Failure::failed(format!("{name} request to the broker at {address} failed: {why}"))
+        };
         let frame = encode_request(&header, request).map_err(|error| failed(&error))?;
         self.stream.write_all(&frame).map_err(|error| failed(&error))?;
         self.tell_if_silent(name);
@@ -145,35 +147,36 @@ impl Client {
         let mut reader = Reader::new(&answer);
         let correlation_id = decode_response_header(&mut reader, R::KEY, version).map_err(|error| failed(&error))?;
         if correlation_id != self.correlation_id {
-            return Err(failed(&"the answer belongs to another request"));
+            return Err(failed(&"the response has the wrong correlation id"));
         }
         let response = R::Response::decode(&mut reader, version).map_err(|error| failed(&error))?;
         reader.end().map_err(|error| failed(&error))?;
         Ok(response)
     }
 
-    /// Waits for the first byte. Errors are left to whoever reads it.
+    /// Waits for the first byte of the response and prints a progress message if it is slow. Errors surface in the read
+    /// that follows.
     fn tell_if_silent(&self, name: &str) {
         let waited = self.stream.set_read_timeout(Some(SILENT_FOR.min(self.patience)));
         let silent = waited.and_then(|()| self.stream.peek(&mut [0])).is_err_and(|error| is_timeout(&error));
         let _ = self.stream.set_read_timeout(Some(self.patience));
         if silent && SILENT_FOR < self.patience {
             let perhaps = if self.versions.is_empty() { "" } else { CONTROLLER_DOWN };
-            eprintln!("waiting for {} to answer {name}{perhaps}", self.address);
+            eprintln!("waiting for {} to respond to {name}{perhaps}", self.address);
         }
     }
 
     fn receive(&mut self) -> std::io::Result<Bytes> {
-        // Until the first answer it is not known who is there.
+        // Until ApiVersions has succeeded, the peer may not be a Kafka broker at all.
         let greeted = !self.versions.is_empty();
         self.receive_frame().map_err(|error| match error.kind() {
             std::io::ErrorKind::UnexpectedEof if greeted => {
-                std::io::Error::other(format!("the connection was closed without an answer{CONTROLLER_DOWN}"))
+                std::io::Error::other(format!("the connection was closed without a response{CONTROLLER_DOWN}"))
             }
             std::io::ErrorKind::UnexpectedEof => std::io::Error::other(NO_KAFKA),
             _ if is_timeout(&error) => {
                 let seconds = self.patience.as_secs();
-                std::io::Error::other(format!("no answer within {seconds} s; what was asked may still be done"))
+                std::io::Error::other(format!("no response within {seconds} s; the request may still take effect"))
             }
             _ => error,
         })
@@ -191,7 +194,7 @@ impl Client {
         Ok(Bytes::from(frame))
     }
 
-    /// Brokers, and the topics named; `None` is all.
+    /// Fetches the metadata of the brokers and of the given topics, or of all topics if `topics` is `None`.
     pub(crate) fn metadata(&mut self, topics: Option<&[String]>) -> Result<MetadataResponse, Failure> {
         use sakia_protocol::messages::metadata::MetadataRequestTopic;
         let named = |name: &String| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() };
@@ -208,14 +211,14 @@ fn is_timeout(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut)
 }
 
-/// Where a broker of the cluster is reached.
+/// Returns the address of a broker from a Metadata response.
 pub(crate) fn address_of(broker: &MetadataResponseBroker) -> Result<Bootstrap, Failure> {
-    let port =
-        u16::try_from(broker.port).map_err(|_| Failure::failed(format!("broker {} has no port", broker.node_id)))?;
+    let port = u16::try_from(broker.port)
+        .map_err(|_| Failure::failed(format!("broker {} advertises an invalid port", broker.node_id)))?;
     Ok(Bootstrap::new(&broker.host, port))
 }
 
-/// An error code becomes a failure that names what was asked, and says what to do where the broker did not.
+/// Converts an error code to an error that names the resource. If the broker sent no message, a hint is added.
 pub(crate) fn check(code: i16, what: &str, message: Option<&str>) -> Result<(), Failure> {
     let error = ErrorCode::from_wire(code);
     if error.is_none() {
@@ -225,13 +228,13 @@ pub(crate) fn check(code: i16, what: &str, message: Option<&str>) -> Result<(), 
     Err(Failure::failed(format!("{what}: {error}{message}")))
 }
 
-/// For errors whose names alone help nobody.
+/// Returns a hint for error codes whose names do not tell the user what to do.
 fn advice(error: ErrorCode) -> Option<&'static str> {
     match error {
-        ErrorCode::UnknownTopicOrPartition => Some("there is no such topic; `sakia topic list` names all"),
-        ErrorCode::LeaderNotAvailable | ErrorCode::NotLeaderOrFollower => Some("its leader is changing; ask again"),
+        ErrorCode::UnknownTopicOrPartition => Some("the topic does not exist; `sakia topic list` shows all topics"),
+        ErrorCode::LeaderNotAvailable | ErrorCode::NotLeaderOrFollower => Some("the leader is changing; try again"),
         ErrorCode::CoordinatorNotAvailable | ErrorCode::CoordinatorLoadInProgress | ErrorCode::NotCoordinator => {
-            Some("its coordinator is changing; ask again")
+            Some("the coordinator is changing; try again")
         }
         _ => None,
     }
@@ -242,19 +245,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read() {
+    fn parses_host_and_port() {
         assert_eq!("a.b:92".parse(), Ok(Bootstrap::new("a.b", 92)));
         assert_eq!("[::1]:92".parse(), Ok(Bootstrap::new("::1", 92)));
         assert!("a.b".parse::<Bootstrap>().is_err() && "a:x".parse::<Bootstrap>().is_err());
     }
 
     #[test]
-    fn an_error_says_what_to_do_in_the_brokers_words_or_else_in_ours() {
+    fn error_includes_the_broker_message_or_a_hint() {
         let said = |error: ErrorCode, message| check(error.code(), "topic t", message).map_err(|why| why.to_string());
         assert_eq!(said(ErrorCode::None, None), Ok(()));
         let theirs = said(ErrorCode::UnknownTopicOrPartition, Some("no topic is named t"));
         assert_eq!(theirs, Err("topic t: UNKNOWN_TOPIC_OR_PARTITION: no topic is named t".to_owned()));
-        let ours = said(ErrorCode::UnknownTopicOrPartition, None).expect_err("it is none");
+        let ours = said(ErrorCode::UnknownTopicOrPartition, None).expect_err("the code is an error");
         assert!(ours.contains("`sakia topic list`"), "{ours}");
         assert_eq!(said(ErrorCode::CorruptMessage, None), Err("topic t: CORRUPT_MESSAGE".to_owned()));
     }

@@ -1,4 +1,4 @@
-//! `sakia cluster describe`: the cluster's id and its brokers.
+//! `sakia cluster describe`: shows the cluster id and the brokers.
 
 use clap::Subcommand;
 use sakia_protocol::messages::describe_cluster::DescribeClusterRequest;
@@ -9,10 +9,10 @@ use crate::client::check;
 use crate::failure::Failure;
 use crate::output::{or_none, print, row, table};
 
-/// Verbs of `sakia cluster`.
+/// Subcommands of `sakia cluster`.
 #[derive(Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Shows the cluster's id and its brokers
+    /// Show the cluster id and the brokers
     Describe {
         #[command(flatten)]
         asking: Asking,
@@ -39,7 +39,7 @@ pub(crate) fn run(command: ClusterCommand) -> Result<(), Failure> {
         .collect();
     let value = json!({ "cluster_id": answer.cluster_id, "brokers": brokers });
     print(asking.shown.form(), &value, || {
-        let mut rows = vec![row([&"broker", &"address", &"zone", &"standing"])];
+        let mut rows = vec![row([&"broker", &"address", &"zone", &"state"])];
         rows.extend(answer.brokers.iter().map(|broker| {
             let address = format!("{}:{}", broker.host, broker.port);
             let standing = if broker.is_fenced { "fenced" } else { "active" };

@@ -1,4 +1,4 @@
-//! `sakia config`: settings of topics, described and altered.
+//! `sakia config`: describes and alters topic configs.
 
 use clap::Subcommand;
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
@@ -13,33 +13,33 @@ use crate::failure::Failure;
 use crate::output::{print, row, table};
 use crate::properties::key_value;
 
-// Kafka's numbers of a resource, of operations, and of where a value comes from.
+// Kafka's codes for the resource type, the operations and the config source.
 pub(crate) const TOPIC: i8 = 2;
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const FROM_TOPIC: i8 = 1;
 
-/// Verbs of `sakia config`.
+/// Subcommands of `sakia config`.
 #[derive(Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Shows the settings of a topic, and which of them are its own
+    /// Show a topic's configs and which of them override the broker's defaults
     Describe {
-        /// The topic
+        /// Topic name
         topic: String,
         #[command(flatten)]
         asking: Asking,
     },
-    /// Changes settings of a topic while it is used
+    /// Change a topic's configs
     Alter {
-        /// The topic
+        /// Topic name
         topic: String,
-        /// Settings and their new values
+        /// Configs to set
         #[arg(value_name = "KEY=VALUE")]
         settings: Vec<String>,
-        /// The same as an option; may be repeated
+        /// Config to set; may be repeated
         #[arg(long = "set", value_name = "KEY=VALUE")]
         set: Vec<String>,
-        /// A setting that goes back to the broker's default; may be repeated
+        /// Config to reset to the broker's default; may be repeated
         #[arg(long = "delete", value_name = "KEY")]
         deleted: Vec<String>,
         #[command(flatten)]
@@ -59,7 +59,7 @@ pub(crate) fn run(command: ConfigCommand) -> Result<(), Failure> {
                 value: None,
             }));
             if configs.is_empty() {
-                return Err(Failure::refused("nothing to change: name KEY=VALUE, or --delete KEY"));
+                return Err(Failure::refused("nothing to change: specify KEY=VALUE or --delete KEY"));
             }
             alter(topic, configs, &asking)
         }
@@ -67,7 +67,7 @@ pub(crate) fn run(command: ConfigCommand) -> Result<(), Failure> {
 }
 
 fn setting(text: &str) -> Result<AlterableConfig, Failure> {
-    let (name, value) = key_value("setting", text)?;
+    let (name, value) = key_value("config", text)?;
     Ok(AlterableConfig { name: name.to_owned(), config_operation: SET, value: Some(value.to_owned()) })
 }
 
@@ -81,7 +81,7 @@ fn describe(topic: &str, asking: &Asking) -> Result<(), Failure> {
             |config| json!({ "name": config.name, "value": config.value, "own": config.config_source == FROM_TOPIC }),
         );
         print(asking.shown.form(), &json!(values.collect::<Vec<_>>()), || {
-            let mut rows = vec![row([&"setting", &"value", &"from"])];
+            let mut rows = vec![row([&"config", &"value", &"source"])];
             rows.extend(result.configs.iter().map(|config| {
                 let from = if config.config_source == FROM_TOPIC { "topic" } else { "broker" };
                 row([&config.name, &config.value.as_deref().unwrap_or(""), &from])

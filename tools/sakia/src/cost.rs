@@ -1,5 +1,7 @@
-//! `sakia cost`: `explain` what running brokers cost, by cause and by who reads the slow store (`clients`), and `model` what one would cost in a
-//! month, before there is one.
+//! `sakia cost`: estimates and explains object store and network costs.
+//!
+//! `model` predicts the monthly cost of a broker. `explain` breaks down the cost of running brokers by cause, and
+//! `clients` attributes tiered storage reads to clients.
 
 mod clients;
 mod explain;
@@ -17,55 +19,55 @@ use crate::failure::Failure;
 use crate::output::{print, row, table};
 use crate::{Shown, properties};
 
-/// Verbs of `sakia cost`.
+/// Subcommands of `sakia cost`.
 #[derive(Subcommand)]
 pub(crate) enum CostCommand {
-    /// Predicts a broker's monthly bill, with replication between zones and through a bucket
+    /// Predict a broker's monthly cost with cross-zone replication and with the remote WAL
     Model(ModelArguments),
-    /// Says what running brokers cost per hour and month, by cause
+    /// Show the hourly and monthly cost of running brokers, by cause
     Explain(explain::ExplainArguments),
-    /// Says who reads the slow store, and what that has cost
+    /// Show which clients read from tiered storage and what that has cost
     Clients(clients::ClientsArguments),
 }
 
-/// A load and prices. Left out: 30 MiB/s, an object every 10 ms, one follower, today's prices of S3 Express One Zone.
+/// The workload and prices. The defaults are 30 MiB/s, one object every 10 ms, one follower and S3 Express One Zone.
 #[derive(Args)]
 pub(crate) struct ModelArguments {
-    /// The table of KIP-1176: its load at the prices of its time
+    /// Reproduce the table in KIP-1176, with its workload and its prices
     #[arg(long, conflicts_with_all = ["record_mib_per_second", "put_interval_ms", "followers", "shrinks_by", "disk_hours",
         "bucket_hours", "instance_hour", "disk_gib_month", "store", "config", "overrides"])]
     kip: bool,
-    /// Records that the broker takes in as leader
+    /// Produce throughput of the partitions that the broker leads
     #[arg(long, default_value = "30", value_name = "MIB/S", value_parser = positive)]
     record_mib_per_second: f64,
-    /// Time from one combined object to the next
+    /// Interval between WAL object uploads
     #[arg(long, default_value = "10", value_name = "MS", value_parser = positive)]
     put_interval_ms: f64,
-    /// Replicas in other zones
+    /// Number of followers in other zones
     #[arg(long, default_value = "1", value_parser = clap::value_parser!(u32).range(1..=9))]
     followers: u32,
-    /// How many times smaller records are in objects than as producers send them
+    /// Compression ratio of WAL objects, relative to the produced batches
     #[arg(long, default_value = "1", value_name = "TIMES", value_parser = positive)]
     shrinks_by: f64,
-    /// Hours of records on the local disk
+    /// Retention on the local disk
     #[arg(long, default_value = "24", value_name = "HOURS", value_parser = positive)]
     disk_hours: f64,
-    /// Hours of objects in the bucket
+    /// Retention of WAL objects in the bucket
     #[arg(long, default_value = "1", value_name = "HOURS", value_parser = positive)]
     bucket_hours: f64,
-    /// The machine, per hour in dollars
+    /// Price of the instance, in dollars per hour
     #[arg(long, default_value = "0.904", value_name = "DOLLARS", value_parser = positive)]
     instance_hour: f64,
-    /// Its disk, per GiB and month in dollars
+    /// Price of the disk, in dollars per GiB and month
     #[arg(long, default_value = "0.08", value_name = "DOLLARS", value_parser = positive)]
     disk_gib_month: f64,
-    /// Whose prices
+    /// Object store whose list prices to use
     #[arg(long, default_value = "s3-express", value_enum, conflicts_with_all = ["config", "overrides"])]
     store: Store,
-    /// Prices as a broker has them that is started with this file (`remote.wal.price.*`)
+    /// Read prices (`remote.wal.price.*`) from this broker config file
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// A setting that wins over file and environment, such as a price; may be repeated
+    /// Override a config from the file or the environment, such as a price; may be repeated
     #[arg(long = "override", value_name = "KEY=VALUE")]
     overrides: Vec<String>,
     #[command(flatten)]
@@ -82,7 +84,7 @@ enum Store {
 
 fn positive(text: &str) -> Result<f64, String> {
     let number: f64 = text.parse().map_err(|_| "not a number".to_owned())?;
-    if number.is_finite() && number > 0.0 { Ok(number) } else { Err("must be above 0".to_owned()) }
+    if number.is_finite() && number > 0.0 { Ok(number) } else { Err("must be greater than 0".to_owned()) }
 }
 
 impl ModelArguments {

@@ -1,13 +1,13 @@
-//! Why a command ended badly, by what its exit code says.
+//! The error type of all commands. Its variant determines the exit code.
 
 use std::fmt;
 
-/// One line for a person.
+/// An error with a one-line message for the user.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// Nothing was begun: settings, machine or arguments do not allow it. Exit code 2.
+    /// The command did not start, because the configuration, the machine or the arguments are unsuitable. Exit code 2.
     Refused(String),
-    /// It went wrong on the way. Exit code 1.
+    /// The command failed while running. Exit code 1.
     Failed(String),
 }
 
@@ -23,7 +23,7 @@ impl Failure {
         Self::Refused(why.to_string())
     }
 
-    /// What the machine lacks.
+    /// Converts a failed check of the machine's capabilities.
     pub(crate) fn preflight(why: sakia_io::PreflightError) -> Self {
         if why.is_final() { Self::refused(why) } else { Self::failed(why) }
     }
@@ -32,7 +32,7 @@ impl Failure {
         Self::Failed(why.to_string())
     }
 
-    /// One line for all that went wrong; done if nothing did.
+    /// Combines several errors into one. Returns `Ok` if there are none.
     pub(crate) fn of_all(failures: &[Self]) -> Result<(), Self> {
         if failures.is_empty() {
             return Ok(());

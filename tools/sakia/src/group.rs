@@ -1,4 +1,4 @@
-//! `sakia group`: consumer groups, asked from each broker that coordinates some.
+//! `sakia group`: lists and describes consumer groups.
 
 use clap::Subcommand;
 use sakia_protocol::messages::describe_groups::{DescribeGroupsRequest, DescribedGroup};
@@ -12,17 +12,17 @@ use crate::failure::Failure;
 use crate::lag::{self, PartitionLag};
 use crate::output::{or_none, print, row, table};
 
-/// Verbs of `sakia group`.
+/// Subcommands of `sakia group`.
 #[derive(Subcommand)]
 pub(crate) enum GroupCommand {
-    /// Lists groups
+    /// List consumer groups
     List {
         #[command(flatten)]
         asking: Asking,
     },
-    /// Shows state, members, offsets and lag of a group
+    /// Show a group's state, members, offsets and lag
     Describe {
-        /// Its id
+        /// Group id
         group: String,
         #[command(flatten)]
         asking: Asking,
@@ -36,7 +36,7 @@ pub(crate) fn run(command: GroupCommand) -> Result<(), Failure> {
     }
 }
 
-/// Asks each broker for the groups that it coordinates, and hands them on with its id and the connection to it.
+/// Lists the groups that each broker coordinates, and calls `visit` with the connection, the broker id and the groups.
 pub(crate) fn on_each_broker(
     asking: &Asking,
     mut take: impl FnMut(&mut Client, i32, Vec<ListedGroup>) -> Result<(), Failure>,
@@ -78,9 +78,9 @@ fn names(asking: &Asking) -> Result<(), Failure> {
     })
 }
 
-/// The broker that coordinates the group.
+/// Returns the address of the group's coordinator.
 fn coordinator(client: &mut Client, group: &str) -> Result<Bootstrap, Failure> {
-    // Versions below 4 ask for one key, later ones for a list; each version writes its own.
+    // Versions below 4 take one key and later versions take a list. The encoder writes only the field that applies.
     let request = FindCoordinatorRequest {
         key: group.to_owned(),
         coordinator_keys: vec![group.to_owned()],
@@ -92,7 +92,7 @@ fn coordinator(client: &mut Client, group: &str) -> Result<Bootstrap, Failure> {
         None => (answer.error_code, answer.error_message, answer.host, answer.port),
     };
     check(code, &format!("coordinator of group {group}"), why.as_deref())?;
-    let port = u16::try_from(port).map_err(|_| Failure::failed("the coordinator has no port"))?;
+    let port = u16::try_from(port).map_err(|_| Failure::failed("the coordinator advertises an invalid port"))?;
     Ok(Bootstrap::new(&host, port))
 }
 
@@ -101,7 +101,8 @@ fn describe(group: &str, asking: &Asking) -> Result<(), Failure> {
     let request = DescribeGroupsRequest { groups: vec![group.to_owned()], ..Default::default() };
     let mut client = Client::connect(&address)?;
     let answer = client.ask(&request)?;
-    let found = answer.groups.first().ok_or_else(|| Failure::failed(format!("group {group}: no answer")))?;
+    let found =
+        answer.groups.first().ok_or_else(|| Failure::failed(format!("group {group}: the response is empty")))?;
     check(found.error_code, &format!("group {group}"), found.error_message.as_deref())?;
     let lags = lag::ask(found, &mut client)?;
     print(asking.shown.form(), &value_of(found, &address, &lags), || text_of(found, &address, &lags))

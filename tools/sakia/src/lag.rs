@@ -1,4 +1,4 @@
-//! How far a consumer group is behind: committed offsets beside the ends of the logs, and who reads each partition.
+//! Computes a consumer group's lag from its committed offsets, the log end offsets and its assignment.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,29 +14,30 @@ use crate::client::{Client, address_of, check};
 use crate::failure::Failure;
 use crate::output::{or_none, row, table};
 
-/// Topic and partition.
+/// A topic name and a partition index.
 type Place = (String, i32);
 
-/// One partition that the group has committed or reads.
+/// A partition that the group has committed an offset for or is assigned to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PartitionLag {
     topic: String,
     partition: i32,
-    /// Committed; `None`: never.
+    /// The committed offset, if there is one.
     current: Option<i64>,
-    /// End of the log; `None`: there is no such partition any more, or it has no leader.
+    /// The log end offset, or `None` if the partition no longer exists or has no leader.
     end: Option<i64>,
     member: Option<String>,
 }
 
 impl PartitionLag {
-    /// Records that the group has not committed. Below zero is possible for a moment only, when the end was asked first.
+    /// Returns the number of records after the committed offset. The offsets are fetched separately, so a negative
+    /// difference is clamped to zero.
     fn lag(&self) -> Option<i64> {
         Some((self.end? - self.current?).max(0))
     }
 }
 
-/// Asks for offsets and ends. `members` are those of the group as its coordinator describes it.
+/// Fetches the committed offsets and log end offsets for a described group.
 pub(crate) fn ask(group: &DescribedGroup, coordinator: &mut Client) -> Result<Vec<PartitionLag>, Failure> {
     let committed = committed(&group.group_id, coordinator)?;
     let readers = readers(group);
@@ -53,7 +54,7 @@ pub(crate) fn ask(group: &DescribedGroup, coordinator: &mut Client) -> Result<Ve
 }
 
 fn committed(group: &str, coordinator: &mut Client) -> Result<BTreeMap<Place, i64>, Failure> {
-    // Versions below 8 ask for one group, later ones for a list; each version writes its own.
+    // Versions below 8 take one group and later versions take a list. The encoder writes only the field that applies.
     let asked = OffsetFetchRequestGroup { group_id: group.to_owned(), ..Default::default() };
     let request = OffsetFetchRequest { group_id: group.to_owned(), groups: vec![asked], ..Default::default() };
     let answer = coordinator.ask(&request)?;
@@ -79,7 +80,8 @@ fn committed(group: &str, coordinator: &mut Client) -> Result<BTreeMap<Place, i6
     Ok(offsets)
 }
 
-/// Which member reads what. What cannot be read as an assignment of consumers is that of another protocol.
+/// Returns the member that each partition is assigned to. Assignments of other protocols fail to decode and are
+/// skipped.
 fn readers(group: &DescribedGroup) -> BTreeMap<Place, String> {
     let mut readers = BTreeMap::new();
     for member in &group.members {
@@ -90,8 +92,8 @@ fn readers(group: &DescribedGroup) -> BTreeMap<Place, String> {
     readers
 }
 
-/// Kafka's ConsumerProtocolAssignment begins in every version with `version i16 · topics: count i32, (name, partitions: count
-/// i32, i32 each)`.
+/// Decodes a ConsumerProtocolAssignment. Every version begins with an `i16` version and an array of topics, each with a
+/// name and an array of `i32` partitions.
 fn assignment(bytes: &Bytes) -> Result<Vec<Place>, WireError> {
     let mut reader = Reader::new(bytes);
     reader.i16()?;
@@ -105,7 +107,7 @@ fn assignment(bytes: &Bytes) -> Result<Vec<Place>, WireError> {
     Ok(places)
 }
 
-/// Ends of the logs, each asked from its leader.
+/// Fetches the log end offset of each partition from its leader.
 fn ends(places: &BTreeSet<&Place>, client: &mut Client) -> Result<BTreeMap<Place, i64>, Failure> {
     let names: BTreeSet<&String> = places.iter().map(|place| &place.0).collect();
     if names.is_empty() {
@@ -135,7 +137,7 @@ fn ends(places: &BTreeSet<&Place>, client: &mut Client) -> Result<BTreeMap<Place
         let request = ListOffsetsRequest { replica_id: -1, topics, timeout_ms: 10_000, ..Default::default() };
         let answer = Client::connect(&address_of(broker)?)?.ask(&request)?;
         for topic in answer.topics {
-            // A leader that has just changed leaves its partitions without an end, not the group without an answer.
+            // If the leader has just changed, omit its partitions instead of failing the whole command.
             for row in topic.partitions.iter().filter(|row| row.error_code == 0 && row.offset >= 0) {
                 ends.insert((topic.name.clone(), row.partition_index), row.offset);
             }
@@ -160,7 +162,7 @@ pub(crate) fn value_of(lags: &[PartitionLag]) -> Vec<Value> {
 
 pub(crate) fn text_of(lags: &[PartitionLag]) -> String {
     if lags.is_empty() {
-        return "nothing committed, nothing assigned\n".to_owned();
+        return "the group has no committed offsets and no assignment\n".to_owned();
     }
     let mut rows = vec![row([&"topic", &"partition", &"current offset", &"log end offset", &"lag", &"member"])];
     rows.extend(lags.iter().map(|lag| {
@@ -179,7 +181,7 @@ mod tests {
     const ASSIGNED: &[u8] = b"\x00\x03\x00\x00\x00\x02\x00\x01a\x00\x00\x00\x02\x00\x00\x00\x00\x00\x00\x00\x05\x00\x01b\x00\x00\x00\x00\xff\xff\xff\xff";
 
     #[test]
-    fn an_assignment_names_its_partitions_and_other_bytes_name_none() {
+    fn undecodable_assignments_are_skipped() {
         let member = |id: &str, bytes: &'static [u8]| DescribedGroupMember {
             member_id: id.to_owned(),
             member_assignment: Bytes::from_static(bytes),
@@ -192,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn lag_is_what_lies_between_and_unknown_if_either_is() {
+    fn lag_is_unknown_if_either_offset_is_unknown() {
         let row = |current, end| PartitionLag { topic: "t".to_owned(), partition: 0, current, end, member: None };
         assert_eq!(row(Some(3), Some(10)).lag(), Some(7));
         assert_eq!(row(Some(10), Some(9)).lag(), Some(0));

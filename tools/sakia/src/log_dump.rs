@@ -1,4 +1,4 @@
-//! `sakia log dump`: the batches of a segment file, each checked.
+//! `sakia log dump`: validates and lists the record batches of a segment file.
 
 use std::path::{Path, PathBuf};
 
@@ -11,12 +11,12 @@ use crate::Shown;
 use crate::failure::Failure;
 use crate::output::{or_none, print, row, table};
 
-/// Verbs of `sakia log`.
+/// Subcommands of `sakia log`.
 #[derive(Subcommand)]
 pub(crate) enum LogCommand {
-    /// Lists the batches of a segment file
+    /// List the record batches of a segment file
     Dump {
-        /// The file, as 00000000000000000000.log
+        /// Segment file, such as 00000000000000000000.log
         file: PathBuf,
         #[command(flatten)]
         shown: Shown,
@@ -39,7 +39,7 @@ pub(crate) fn run(command: &LogCommand) -> Result<(), Failure> {
     });
     print(shown.form(), &value, || text_of(&batches, good, &end))?;
     match end {
-        // Zeros follow the last batch of a segment that is being written.
+        // The active segment is padded with zeros after its last batch.
         ScanEnd::Complete | ScanEnd::Zeros => Ok(()),
         _ => Err(Failure::failed(format!("{}: after {good} bytes: {end}", file.display()))),
     }

@@ -1,10 +1,10 @@
-//! `sakia`: the one binary. Processes of a cluster (`server`, `bucket`, `dev`) and small tools (`topic`, `config`,
+//! The `sakia` binary: the cluster processes (`server`, `bucket`, `dev`) and the admin commands (`topic`, `config`,
 //! `group`, `cluster`, `cost`, `log`, `tier`, `wal`).
 //!
-//! Reading order: this file (the commands), `server`, `dev`, then the tools, which speak Kafka's protocol through
-//! `client`.
+//! The admin commands speak the Kafka protocol through `client`.
 //!
-//! Exit codes: 0 done, 1 failed while running, 2 refused to start (settings, machine, arguments), each with one line.
+//! The exit code is 0 on success, 1 if the command failed while running, and 2 if it could not start because of its
+//! configuration, its arguments or the machine. Errors are printed as one line.
 
 mod bucket;
 mod client;
@@ -35,7 +35,7 @@ use crate::failure::Failure;
 use crate::output::Form;
 
 #[derive(Parser)]
-#[command(name = "sakia", version, about = "A Kafka-protocol broker whose followers replicate through a bucket")]
+#[command(name = "sakia", version, about = "A Kafka-protocol broker whose followers replicate through an object store")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -43,46 +43,46 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs a broker or a controller
+    /// Run a broker or a controller
     Server(server::ServerArguments),
-    /// Runs an S3-compatible server for development and tests
+    /// Run an S3-compatible server for development and tests
     Bucket(bucket::BucketArguments),
-    /// Runs a bucket, a controller and two brokers on this machine
+    /// Run a bucket, a controller and two brokers on this machine
     Dev(dev::DevArguments),
-    /// Creates, lists, describes and deletes topics
+    /// Create, list, describe and delete topics
     #[command(subcommand)]
     Topic(topic::TopicCommand),
-    /// Shows and changes settings of topics
+    /// Show and change topic configs
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Lists and describes consumer groups
+    /// List and describe consumer groups
     #[command(subcommand)]
     Group(group::GroupCommand),
-    /// Describes the cluster
+    /// Describe the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Looks into the log of a partition
+    /// Inspect a partition's log
     #[command(subcommand)]
     Log(log_dump::LogCommand),
-    /// Predicts what a broker costs
+    /// Predict and explain object store and network costs
     #[command(subcommand)]
     Cost(cost::CostCommand),
-    /// Shows what topics have in the slow store, and compares it with the store itself
+    /// Show, verify and repair tiered storage
     #[command(subcommand)]
     Tier(tier::TierCommand),
-    /// Looks into combined objects
+    /// Inspect WAL objects
     #[command(subcommand)]
     Wal(wal_dump::WalCommand),
-    /// Prints every setting with type, default and effect, as Markdown
+    /// Print the configuration reference as Markdown (docs/CONFIGURATION.md)
     Settings,
-    /// Prints what is shown at /metrics, with Kafka's names (docs/METRICS.md)
+    /// Print the metrics reference as Markdown (docs/METRICS.md)
     Metrics,
 }
 
-/// Arguments of every tool that asks a broker.
+/// The arguments of every command that connects to a broker.
 #[derive(Args)]
 pub(crate) struct Asking {
-    /// Brokers to ask first, each in turn until one answers
+    /// Brokers to connect to, tried in order until one responds
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', default_value = "127.0.0.1:9092,127.0.0.1:9192")]
     bootstrap_server: Vec<Bootstrap>,
     #[command(flatten)]
@@ -90,7 +90,7 @@ pub(crate) struct Asking {
 }
 
 impl Asking {
-    /// The first broker that answers; if none does, what each of them did.
+    /// Connects to the first broker that responds. If none does, the error lists the failure of each.
     pub(crate) fn connect(&self) -> Result<Client, Failure> {
         let mut failures = Vec::new();
         for address in &self.bootstrap_server {
@@ -99,14 +99,14 @@ impl Asking {
                 Err(failure) => failures.push(failure),
             }
         }
-        Failure::of_all(&failures).and(Err(Failure::refused("--bootstrap-server names no broker")))
+        Failure::of_all(&failures).and(Err(Failure::refused("--bootstrap-server must name at least one broker")))
     }
 }
 
-/// How a tool answers.
+/// The arguments that select the output format.
 #[derive(Args)]
 pub(crate) struct Shown {
-    /// Answers in JSON
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }

@@ -1,4 +1,4 @@
-//! How tools print: tables for people, JSON for programs.
+//! Prints the output of commands as tables or JSON.
 
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ pub(crate) enum Form {
     Json,
 }
 
-/// Prints `value` in JSON, or the lines of `text`. A reader that went away (`| head`) ends it silently.
+/// Prints `value` as JSON, or the result of `text`. A closed pipe, as with `| head`, is not an error.
 pub(crate) fn print(form: Form, value: &Value, text: impl FnOnce() -> String) -> Result<(), Failure> {
     let out = match form {
         Form::Json => format!("{value:#}\n"),
@@ -27,7 +27,7 @@ pub(crate) fn write(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Columns as wide as their widest cell; the first row is the header.
+/// Formats rows with aligned columns. The first row is the header.
 pub(crate) fn table(rows: &[Vec<String>]) -> String {
     let columns = rows.first().map_or(0, Vec::len);
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
@@ -41,17 +41,17 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
     out
 }
 
-/// A row of a table.
+/// Converts cells to a table row.
 pub(crate) fn row<const N: usize>(cells: [&dyn ToString; N]) -> Vec<String> {
     cells.iter().map(|cell| cell.to_string()).collect()
 }
 
-/// A cell for what may be missing.
+/// Formats an optional value, using a dash for `None`.
 pub(crate) fn or_none(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "–".to_owned(), |value| value.to_string())
 }
 
-/// Numbers with commas between them.
+/// Formats numbers as a comma-separated list.
 pub(crate) fn list(numbers: &[i32]) -> String {
     numbers.iter().map(i32::to_string).collect::<Vec<_>>().join(",")
 }
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_stand_below_their_headers() {
+    fn columns_are_aligned() {
         let rows = [row([&"topic", &"leader"]), row([&"a-long-name", &1])];
         assert_eq!(table(&rows), "topic        leader\na-long-name  1\n");
     }

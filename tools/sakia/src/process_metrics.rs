@@ -1,11 +1,11 @@
-//! What every process shows of itself, by the names that Prometheus' clients have agreed on: read from `/proc` when somebody asks.
+//! The standard Prometheus `process_*` metrics, read from `/proc` on each scrape.
 
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use sakia_metrics::{Counter, Description, Gauge, Registry, Unit};
 
-/// `CLK_TCK` of every Linux that runs this.
+/// The length of a clock tick. `CLK_TCK` is 100 on all supported Linux systems.
 const TICK_MICROS: u64 = 10_000;
 
 struct Shown {
@@ -19,37 +19,38 @@ struct Shown {
     disk_written: Gauge,
 }
 
-/// Registers them.
+/// Registers the process metrics.
 pub fn register(registry: &Registry) {
     let gauge = |name, help| registry.gauges(Description::new(name, help)).with(&[]);
     let disk = |name, kafka, help| registry.gauges(Description::new(name, help).kafka(kafka)).with(&[]);
     let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    gauge("process_start_time_seconds", "When this process began, in seconds since 1970.")
+    gauge("process_start_time_seconds", "Start time of the process, in seconds since the Unix epoch.")
         .set(i64::try_from(began.as_secs()).unwrap_or(i64::MAX));
-    let cpu = Description::new("process_cpu_seconds_total", "Processor time of this process.").unit(Unit::Millionth);
+    let cpu =
+        Description::new("process_cpu_seconds_total", "User and system CPU time of the process.").unit(Unit::Millionth);
     let shown = Shown {
         cpu: registry.counters(cpu).with(&[]),
-        resident: gauge("process_resident_memory_bytes", "Memory of this process that is in RAM."),
-        virtual_memory: gauge("process_virtual_memory_bytes", "Address space of this process."),
-        files: gauge("process_open_fds", "Open files and connections of this process."),
-        files_max: gauge("process_max_fds", "Open files and connections that this process may have."),
-        threads: gauge("process_threads", "Threads of this process."),
+        resident: gauge("process_resident_memory_bytes", "Resident memory of the process."),
+        virtual_memory: gauge("process_virtual_memory_bytes", "Virtual memory of the process."),
+        files: gauge("process_open_fds", "Number of open file descriptors."),
+        files_max: gauge("process_max_fds", "Maximum number of open file descriptors."),
+        threads: gauge("process_threads", "Number of threads in the process."),
         disk_read: disk(
             "kafka_server_kafkaserver_linux_disk_read_bytes",
             "kafka.server:type=KafkaServer,name=linux-disk-read-bytes",
-            "Bytes that this process has had read from disks.",
+            "Bytes that the process has read from storage devices.",
         ),
         disk_written: disk(
             "kafka_server_kafkaserver_linux_disk_write_bytes",
             "kafka.server:type=KafkaServer,name=linux-disk-write-bytes",
-            "Bytes that this process has had written to disks.",
+            "Bytes that the process has written to storage devices.",
         ),
     };
     registry.before_scrape(move || shown.read());
 }
 
 impl Shown {
-    /// What cannot be read keeps its last value.
+    /// Updates the metrics. A value that cannot be read stays unchanged.
     fn read(&self) {
         let text = |name: &str| fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
         if let Some(ticks) = cpu_ticks(&text("stat")) {
@@ -68,7 +69,7 @@ impl Shown {
             }
         }
         if let Ok(files) = fs::read_dir("/proc/self/fd") {
-            // One of them is this listing.
+            // Do not count the descriptor that this listing uses.
             self.files.set(i64::try_from(files.count()).unwrap_or(i64::MAX) - 1);
         }
         if let Some(files_max) = files_max(&text("limits")) {
@@ -77,7 +78,8 @@ impl Shown {
     }
 }
 
-/// Time in user and kernel mode; the second field may hold blanks and brackets.
+/// Returns the user and system time from `/proc/self/stat`. The process name in the second field may contain spaces and
+/// parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, fields) = stat.rsplit_once(") ")?;
     let mut fields = fields.split(' ').skip(11);
@@ -89,7 +91,7 @@ fn value_of(text: &str, key: &str) -> Option<i64> {
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// The limit that holds now, not the one up to which it may be raised.
+/// Returns the soft limit on open files.
 fn files_max(limits: &str) -> Option<i64> {
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
     line.split_whitespace().next()?.parse().ok()
@@ -100,26 +102,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_processes_do_not_shift_the_fields() {
+    fn process_name_does_not_shift_the_stat_fields() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 10 0 0 0 250 50 0 0 20 0 3 0 100 1000 20";
         assert_eq!(cpu_ticks(stat), Some(300));
     }
 
     #[test]
-    fn a_value_is_found_by_its_whole_name() {
+    fn keys_must_match_exactly() {
         let io = "rchar: 9\nread_bytes: 0\nwrite_bytes: 4096\ncancelled_write_bytes: 7\n";
         assert_eq!(["write_bytes", "bytes", "write"].map(|key| value_of(io, key)), [Some(4096), None, None]);
     }
 
     #[test]
-    fn the_limit_of_open_files_is_the_one_that_holds() {
+    fn open_file_limit_is_the_soft_limit() {
         let limits = "Limit  Soft Limit  Hard Limit  Units\nMax processes  7  7  processes\nMax open files  1024  524288  files\n";
         assert_eq!(files_max(limits), Some(1024));
         assert_eq!(files_max("Max open files  unlimited  unlimited  files\n"), None);
     }
 
     #[test]
-    fn every_scrape_shows_this_process_as_it_is() {
+    fn scrape_reports_plausible_values() {
         let registry = Registry::new();
         register(&registry);
         let mut page = String::new();

@@ -1,7 +1,8 @@
-//! The settings of a process as texts: file, environment, command line. Pure, apart from `read` and `variables`.
+//! Collects the raw configuration of a process from a file, the environment and the command line.
 //!
-//! Later ones win: file, `KAFKA_…` variables, `SAKIA_…` variables, `--override`. A variable names a key as Kafka's
-//! images do: prefix away, lower case, `_` is `.`, `__` is `-`, `___` is `_`. So `KAFKA_NODE_ID` is `node.id`.
+//! Later sources take precedence: the file, `KAFKA_…` variables, `SAKIA_…` variables, then `--override`. A variable
+//! name maps to a key as in Kafka's container images: the prefix is removed, the rest is lowercased, `_` becomes `.`,
+//! `__` becomes `-` and `___` becomes `_`. For example, `KAFKA_NODE_ID` is `node.id`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,7 +13,7 @@ use crate::failure::Failure;
 
 pub(crate) type Properties = BTreeMap<String, String>;
 
-/// Variables of Kafka's start scripts and images, and of our tests, that are no settings.
+/// Variables that Kafka's scripts and images, or Sakia's tests, use for other purposes than configs.
 const NO_SETTINGS: &[&str] = &[
     "KAFKA_CLUSTER_ID",
     "KAFKA_CONFIG_DIR",
@@ -31,7 +32,7 @@ const NO_SETTINGS: &[&str] = &[
 ];
 const NO_SETTINGS_PREFIXES: &[&str] = &["KAFKA_LOG4J_", "KAFKA_TOOLS_LOG4J_", "SAKIA_SIM_", "SAKIA_TEST_"];
 
-/// All that is set: by the file, if there is one, by the environment, and by `key=value` texts of the command line.
+/// Merges the optional file, the environment and the `key=value` overrides.
 pub(crate) fn read(file: Option<&Path>, overrides: &[String]) -> Result<Properties, Failure> {
     let mut properties = file.map(read_file).transpose()?.unwrap_or_default();
     add_environment(&mut properties, variables().into_iter());
@@ -47,14 +48,14 @@ fn read_file(path: &Path) -> Result<Properties, Failure> {
     Ok(pairs.into_iter().collect())
 }
 
-/// Variables whose name and value are text; others cannot be settings.
+/// Returns the environment variables that are valid Unicode. Others cannot be configs.
 pub(crate) fn variables() -> Vec<(String, String)> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
 }
 
-/// Adds what the environment sets.
+/// Adds the configs that environment variables set.
 fn add_environment(properties: &mut Properties, variables: impl Iterator<Item = (String, String)> + Clone) {
     for prefix in ["KAFKA_", "SAKIA_"] {
         for (name, value) in variables.clone() {
@@ -65,7 +66,7 @@ fn add_environment(properties: &mut Properties, variables: impl Iterator<Item = 
     }
 }
 
-/// Adds `key=value` texts of the command line.
+/// Adds `key=value` overrides from the command line.
 pub(crate) fn add_overrides(properties: &mut Properties, texts: &[String]) -> Result<(), Failure> {
     for text in texts {
         let (name, value) = key_value("--override", text)?;
@@ -74,18 +75,18 @@ pub(crate) fn add_overrides(properties: &mut Properties, texts: &[String]) -> Re
     Ok(())
 }
 
-/// Both sides of a `key=value` text that `option` was given on the command line.
+/// Splits a `key=value` argument. `option` names the argument in the error message.
 pub(crate) fn key_value<'a>(option: &str, text: &'a str) -> Result<(&'a str, &'a str), Failure> {
     text.split_once('=').ok_or_else(|| Failure::refused(format!("{option} {text}: must be key=value")))
 }
 
-/// Writes lines that `read_file` reads back.
+/// Formats properties so that `read_file` can read them back.
 pub(crate) fn to_text(properties: &Properties) -> String {
     let escape = |value: &str| value.replace('\\', "\\\\");
     properties.iter().map(|(key, value)| format!("{key}={}\n", escape(value))).collect()
 }
 
-/// Whether a variable of this name is read as a setting at all.
+/// Returns whether a variable with this name is treated as a config.
 pub(crate) fn is_setting(name: &str) -> bool {
     !NO_SETTINGS.contains(&name) && !NO_SETTINGS_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_of_start_scripts_are_no_settings() {
+    fn script_variables_are_not_configs() {
         assert!(variables(&[("KAFKA_HEAP_OPTS", "-Xmx1g"), ("SAKIA_SIM_SEEDS", "7")]).is_empty());
     }
 
@@ -130,9 +131,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn properties_round_trip() {
         let properties = Properties::from([
-            ("log.dirs".to_owned(), "/a folder/with \\ and = and : in it".to_owned()),
+            ("log.dirs".to_owned(), "/a directory/with \\ and = and : in it".to_owned()),
             ("remote.wal.storage.url".to_owned(), "s3://b/p?endpoint=http://127.0.0.1:9000&region=x".to_owned()),
         ]);
         let read = java_properties::read(to_text(&properties).as_bytes()).expect("valid");

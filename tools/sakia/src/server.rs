@@ -1,7 +1,8 @@
-//! `sakia server`: one broker or controller, from its settings to its exit code.
+//! `sakia server`: runs one broker or controller.
 //!
-//! Path: properties → settings → the machine is looked at → threads start → signal → clean stop.
-//! Exit code 2: refused before anything was started. 1: it could not go on, or did not stop in time. 0: stopped.
+//! The command reads the configuration, checks the machine, starts the threads, and shuts down cleanly on a signal. The
+//! exit code is 0 after a clean shutdown, 1 after a fatal error or a shutdown timeout, and 2 if the process did not
+//! start.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::linux::net::SocketAddrExt;
@@ -30,39 +31,39 @@ use crate::failure::Failure;
 use crate::stop::Input;
 use crate::{process_metrics, properties, stop, store};
 
-/// From the request to stop to the end of the process, at most.
+/// The time limit for a clean shutdown.
 const STOP_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long a port may seem taken: the kernel takes down the ring of a killed process, and with it what that was accepting
-/// on, a little after the process itself.
+/// How long to wait for a port to become free. The kernel tears down the io_uring of a killed process, and with it the
+/// listening sockets, shortly after the process itself.
 const PORT_FREE_WITHIN: Duration = Duration::from_secs(1);
 const PORT_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// Arguments of `sakia server`.
 #[derive(Args)]
 pub(crate) struct ServerArguments {
-    /// File in the format of server.properties
+    /// Config file in the format of server.properties
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// A setting that wins over file and environment; may be repeated
+    /// Override a config from the file or the environment; may be repeated
     #[arg(long = "override", value_name = "KEY=VALUE")]
     overrides: Vec<String>,
-    /// What the end of standard input means
+    /// Whether to stop when standard input is closed
     #[arg(long, hide = true, value_enum, default_value_t = Input::Ignored)]
     input: Input,
 }
 
-/// What is told unless RUST_LOG says otherwise: the raft library tells its inner steps as if they were news, that of AWS each
-/// look at its keys.
+/// The log filter if `RUST_LOG` is not set. At info level, openraft logs its internal steps and the AWS SDK logs every
+/// credential refresh.
 const TOLD: &str = "info,openraft=warn,aws_config=warn";
 
-/// Lines about what happens go to standard error.
+/// Sends log messages to standard error.
 pub(crate) fn start_lines() {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(TOLD));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
 }
 
-/// Runs until it is stopped or fails.
+/// Runs the server until it is stopped or fails.
 pub(crate) fn run(arguments: &ServerArguments) -> Result<(), Failure> {
     start_lines();
     let mut settings = read_settings(arguments)?;
@@ -74,7 +75,7 @@ pub(crate) fn run(arguments: &ServerArguments) -> Result<(), Failure> {
     let (heard, words) = mpsc::channel();
     let signals = heard.clone();
     stop::on_signal(signals, || Word::Stop("signal")).map_err(Failure::failed)?;
-    stop::on_input_end(arguments.input, heard.clone(), Word::Stop("the parent's word")).map_err(Failure::failed)?;
+    stop::on_input_end(arguments.input, heard.clone(), Word::Stop("standard input closed")).map_err(Failure::failed)?;
     let running = start(&settings)?;
     let stopper = running.stopper();
     info!("{}", start_line(&settings));
@@ -92,7 +93,7 @@ fn read_settings(arguments: &ServerArguments) -> Result<Settings, Failure> {
     let texts = properties::read(Some(&arguments.config), &arguments.overrides)?;
     let (settings, warnings) = Settings::from_properties(&texts).map_err(Failure::refused)?;
     for warning in warnings {
-        warn!("setting `{}` has no effect: {}", warning.name, warning.reason);
+        warn!("config `{}` has no effect: {}", warning.name, warning.reason);
     }
     Ok(settings)
 }
@@ -126,7 +127,7 @@ fn start(settings: &Arc<Settings>) -> Result<Running, Failure> {
 
 fn start_line(settings: &Settings) -> String {
     let role = if settings.is(Role::Controller) { "controller" } else { "broker" };
-    let mut parts = vec![format!("{role} {} starts: io_uring", settings.node_id)];
+    let mut parts = vec![format!("starting {role} {}: io_uring", settings.node_id)];
     if settings.is(Role::Broker) {
         let shards = if settings.shards == 1 { "shard" } else { "shards" };
         parts.push(format!("{} {shards}", settings.shards));
@@ -134,7 +135,7 @@ fn start_line(settings: &Settings) -> String {
             [] => "threads not pinned (set shard.cpus)".to_owned(),
             cpus => format!("pinned to {cpus:?}"),
         });
-        parts.push(format!("object path {}", if settings.wal.enabled { "on" } else { "off" }));
+        parts.push(format!("remote WAL {}", if settings.wal.enabled { "on" } else { "off" }));
         if settings.tier.enabled {
             parts.push("tiered storage on".to_owned());
         }
@@ -145,20 +146,20 @@ fn start_line(settings: &Settings) -> String {
     for listener in settings.listeners.iter().chain(&settings.controller_listeners) {
         parts.push(format!("{}://{}:{}", listener.name, listener.host, listener.port));
     }
-    parts.push(format!("data in {}", settings.folder.display()));
+    parts.push(format!("log directory {}", settings.folder.display()));
     if let Some((host, port)) = &settings.http {
         parts.push(format!("http://{host}:{port}/"));
     }
     parts.join(", ")
 }
 
-/// What the main thread is told.
+/// An event that the main thread waits for.
 enum Word {
     Stop(&'static str),
     Ended(Ended),
 }
 
-/// Waits for the end; asks for it when told to, and gives up on a stop that takes too long.
+/// Waits for the server to exit. Calls `stop` when a shutdown is requested, and fails if the shutdown times out.
 fn wait(words: &Receiver<Word>, stop: impl Fn()) -> Result<(), Failure> {
     let mut deadline: Option<Instant> = None;
     loop {
@@ -169,11 +170,11 @@ fn wait(words: &Receiver<Word>, stop: impl Fn()) -> Result<(), Failure> {
         match word {
             Ok(Word::Ended(Ended::Stopped)) => return Ok(()),
             Ok(Word::Ended(Ended::Failed)) => {
-                return Err(Failure::failed("stopped because it could not go on; see the log"));
+                return Err(Failure::failed("stopped after a fatal error; see the log"));
             }
             Ok(Word::Stop(_)) if deadline.is_some() => {}
             Ok(Word::Stop(whose)) => {
-                info!("asked to stop ({whose})");
+                info!("shutdown requested ({whose})");
                 deadline = Some(Instant::now() + STOP_WITHIN);
                 stop();
             }
@@ -185,7 +186,8 @@ fn wait(words: &Receiver<Word>, stop: impl Fn()) -> Result<(), Failure> {
     }
 }
 
-/// Gives listeners of port 0 a free one, here and in what clients are told: shards that bind 0 would each get their own.
+/// Assigns a free port to each listener with port 0, and advertises it. If the shards bound port 0 themselves, each
+/// would get a different port.
 fn choose_ports(settings: &mut Settings) -> Result<(), Failure> {
     for bound in settings.listeners.iter_mut().chain(&mut settings.controller_listeners).filter(|one| one.port == 0) {
         let free = TcpListener::bind(SocketAddr::new(address_of(bound), 0)).map_err(Failure::refused)?;
@@ -197,13 +199,13 @@ fn choose_ports(settings: &mut Settings) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A port belongs to this process until it is dropped.
+/// Reserves a port for this process until it is dropped.
 struct PortLock {
     _name: UnixListener,
 }
 
-/// Connections take half of the files that may be open: the other half is for logs, or idle peers would take the disk from them.
-/// Gives what is to be told if that changes the setting.
+/// Limits connections to half of the open file limit, so that idle clients cannot use up the descriptors that logs
+/// need. Returns a warning if this lowers `max.connections`.
 fn leave_files_for_logs(settings: &mut Settings) -> Option<String> {
     let limit = sakia_io::open_files_limit()?;
     let room = usize::try_from(limit / 2).unwrap_or(usize::MAX);
@@ -211,13 +213,14 @@ fn leave_files_for_logs(settings: &mut Settings) -> Option<String> {
     settings.connections_max = wanted.min(room);
     (wanted > room).then(|| {
         format!(
-            "max.connections={wanted} is lowered to {room}: {limit} files may be open (`ulimit -n`, LimitNOFILE in systemd), \
-             and logs need the other half"
+            "lowered max.connections from {wanted} to {room}: the open file limit is {limit} (`ulimit -n`, or \
+                 LimitNOFILE in systemd), and half of it is reserved for logs"
         )
     })
 }
 
-/// Shards share a port (SO_REUSEPORT), so a second process could bind it as well and get half of the connections.
+/// Reserves all ports. Shards share a port with `SO_REUSEPORT`, so without a reservation a second process could bind it
+/// too and receive half of the connections.
 fn take_ports(settings: &Settings) -> Result<Vec<PortLock>, Failure> {
     let http =
         settings.http.as_ref().map(|(host, port)| Listener { name: "http".into(), host: host.clone(), port: *port });
@@ -227,14 +230,15 @@ fn take_ports(settings: &Settings) -> Result<Vec<PortLock>, Failure> {
 
 fn take_port(listener: &Listener) -> Result<PortLock, Failure> {
     let port = listener.port;
-    let taken = || Failure::refused(format!("port {port} ({}) is taken by another process", listener.name));
-    // A name without a file, known in this network namespace only, like the port; gone when the process is gone.
+    let taken = || Failure::refused(format!("port {port} ({}) is in use by another process", listener.name));
+    // An abstract socket name is scoped to the network namespace, like the port, and is released when the process
+    // exits.
     let name = SocketName::from_abstract_name(format!("sakia-port-{port}")).map_err(Failure::refused)?;
     let lock = UnixListener::bind_addr(&name).map_err(|_| taken())?;
     let ip = address_of(listener);
     let until = Instant::now() + PORT_FREE_WITHIN;
     loop {
-        // Bound without SO_REUSEPORT: fails if anybody at all listens there.
+        // This bind does not use `SO_REUSEPORT`, so it fails if any process listens on the port.
         match TcpListener::bind(SocketAddr::new(ip, port)) {
             Ok(_) => return Ok(PortLock { _name: lock }),
             Err(error) if error.kind() != std::io::ErrorKind::AddrInUse => {
@@ -261,20 +265,20 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_refused_by_name() {
+    fn port_in_use_is_reported_with_its_listener() {
         let other = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = other.local_addr().expect("bound").port();
         let Err(Failure::Refused(why)) = take_port(&listener(port)) else { panic!("the port is taken") };
         assert!(why.contains(&port.to_string()) && why.contains("PLAINTEXT"), "{why}");
         drop(other);
         let lock = take_port(&listener(port)).unwrap_or_else(|_| panic!("the port is free"));
-        assert!(take_port(&listener(port)).is_err(), "two of us must not share it");
+        assert!(take_port(&listener(port)).is_err(), "two servers must not share a port");
         drop(lock);
         assert!(take_port(&listener(port)).is_ok());
     }
 
     #[test]
-    fn the_end_gives_the_exit_code() {
+    fn server_outcome_determines_the_result() {
         let end = |ended| {
             let (tell, words) = mpsc::channel();
             tell.send(Word::Stop("test")).expect("open");

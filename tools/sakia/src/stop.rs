@@ -1,7 +1,7 @@
-//! What tells a process to stop: a signal, or the end of its standard input.
+//! Detects shutdown requests: a signal, or the end of standard input.
 //!
-//! A child of `sakia dev` watches its standard input, a pipe whose other end the parent holds: it is closed when the
-//! parent asks for the stop, and by the system when the parent dies in whatever way.
+//! A child of `sakia dev` watches its standard input, which is a pipe from the parent. The parent closes it to request
+//! a shutdown, and the kernel closes it if the parent dies.
 
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
@@ -11,17 +11,17 @@ use std::thread;
 use clap::ValueEnum;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-/// Whether the end of standard input asks for a stop.
+/// Whether the end of standard input requests a shutdown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Input {
-    /// It means nothing.
+    /// Ignore standard input.
     Ignored,
-    /// It is the parent's word.
+    /// Shut down when standard input is closed.
     Watched,
 }
 
-/// Sends what `say` gives for each SIGTERM and SIGINT, from now on. The handlers replace the system's, which would end
-/// the process at once.
+/// Sends an event for each SIGTERM and SIGINT. The handlers replace the default ones, which would terminate the process
+/// immediately.
 pub(crate) fn on_signal<T: Send + 'static>(heard: Sender<T>, say: impl Fn() -> T + Send + 'static) -> io::Result<()> {
     let (mut reader, writer) = UnixStream::pair()?;
     signal_hook::low_level::pipe::register(SIGINT, writer.try_clone()?)?;
@@ -33,15 +33,15 @@ pub(crate) fn on_signal<T: Send + 'static>(heard: Sender<T>, say: impl Fn() -> T
     Ok(())
 }
 
-/// Sends `word` when standard input ends, if it is watched.
+/// Sends `event` when standard input is closed, if it is watched.
 pub(crate) fn on_input_end<T: Send + 'static>(input: Input, heard: Sender<T>, word: T) -> io::Result<()> {
     if input == Input::Ignored {
         return Ok(());
     }
     thread::Builder::new().name("input".to_owned()).spawn(move || {
-        // What is typed means nothing; an error is an end too.
+        // Input is discarded, and a read error counts as the end of input.
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
-        // Nobody listens any more when the process ends anyway.
+        // The receiver is gone only if the process is already exiting.
         let _ = heard.send(word);
     })?;
     Ok(())

@@ -1,4 +1,4 @@
-//! The buckets of a process: from `remote.wal.storage.url` and the environment to stores.
+//! Opens the object stores of a process from their URLs and the environment, and probes their capabilities.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -23,35 +23,35 @@ use tracing::{info, warn};
 use crate::failure::Failure;
 use crate::properties::variables;
 
-/// Pause before a bucket that did not answer is probed again.
+/// The delay before an unreachable bucket is probed again.
 const PROBE_AGAIN: Duration = Duration::from_secs(30);
 
-/// How long one request of a tool may take: it may run far from the store.
+/// The request timeout of admin commands, which may run far from the object store.
 const TOOL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Opens one bucket for a tool.
+/// Opens one bucket for an admin command.
 pub(crate) fn open(url: &str) -> Result<Opened, Failure> {
     open::open(url, 1, TOOL_ATTEMPT_TIMEOUT, variables()).map_err(Failure::refused)
 }
 
-/// Opens the slow store of a broker.
+/// Opens a broker's tiered storage.
 pub(crate) fn open_tier(Settings { tier, wal, .. }: &Settings) -> Result<Opened, Failure> {
     open::open(&tier.url, wal.store_threads, tier.request_timeout, variables()).map_err(Failure::refused)
 }
 
-/// Opens each bucket that `remote.wal.storage.url` names, by their numbers.
+/// Opens the buckets in `remote.wal.storage.url`, in the order of their indexes.
 pub(crate) fn open_all(urls: &str, threads: usize) -> Result<Vec<Opened>, Failure> {
     open::open_all(urls, threads, &variables()).map_err(Failure::refused)
 }
 
-/// Opens a bucket of S3 with these keys.
+/// Opens an S3 bucket with explicit credentials.
 pub(crate) fn open_s3(url: S3Url, threads: usize, credentials: S3Credentials) -> Result<ThreadedStore, Failure> {
     let settings = S3Settings { threads, ..S3Settings::new(url, credentials) };
     s3::open(&settings).map_err(Failure::failed)
 }
 
-/// Asks each bucket in the background whether it does what the log needs, and tells what it does not; one that does not answer is asked
-/// again later. If all of them create atomically they may confirm what they are said to.
+/// Probes each bucket in the background and logs missing capabilities. An unreachable bucket is probed again later. The
+/// broker advertises the given acknowledgement capability once all buckets are known to support conditional writes.
 pub(crate) fn probe_in_background(buckets: &[Opened], confirming: (Confirming, Confirms)) -> std::io::Result<()> {
     let unconfirmed = Arc::new(AtomicUsize::new(buckets.len()));
     for (number, bucket) in buckets.iter().enumerate() {
@@ -66,7 +66,7 @@ pub(crate) fn probe_in_background(buckets: &[Opened], confirming: (Confirming, C
     Ok(())
 }
 
-/// Waits until a bucket has answered. Whether it creates atomically, and gives back what was written.
+/// Probes a bucket until it responds. Returns whether it supports conditional writes and reads back what was written.
 fn probe_one(bucket: usize, store: &ThreadedStore, prefix: &str) -> bool {
     let root = if prefix.is_empty() { "probe".to_owned() } else { format!("{prefix}/probe") };
     let mut told = String::new();
@@ -78,17 +78,20 @@ fn probe_one(bucket: usize, store: &ThreadedStore, prefix: &str) -> bool {
         });
         match probed {
             Ok(Ok(Probed { trips, lacks })) => {
-                info!(bucket, "the bucket answers: PUT {:?}, GET {:?} for a small object", trips.put, trips.get);
+                info!(bucket, "bucket is reachable: PUT {:?}, GET {:?} for a small object", trips.put, trips.get);
                 lacks.iter().for_each(|lack| warn!(bucket, "{lack}"));
                 return lacks.iter().all(|lack| matches!(lack, Lack::Delete { .. }));
             }
             Ok(Err(error)) if told == error.to_string() => {}
             Ok(Err(error)) => {
-                warn!(bucket, "the bucket could not be probed, followers take record bytes until it answers: {error}");
+                warn!(
+                    bucket,
+                    "failed to probe the bucket; followers use direct replication until it responds: {error}"
+                );
                 told = error.to_string();
             }
             Err(Failure::Refused(why) | Failure::Failed(why)) => {
-                warn!(bucket, "the bucket could not be probed: {why}");
+                warn!(bucket, "failed to probe the bucket: {why}");
                 return false;
             }
         }
@@ -96,26 +99,26 @@ fn probe_one(bucket: usize, store: &ThreadedStore, prefix: &str) -> bool {
     }
 }
 
-/// Runs a future on a shard of its own and gives its result.
+/// Runs a future on a temporary shard and returns its result.
 pub(crate) fn on_a_shard<T, F>(make: impl FnOnce() -> F + Send + 'static) -> Result<T, Failure>
 where
     T: Send + 'static,
     F: Future<Output = T> + 'static,
 {
-    let (told, result) = mpsc::channel();
+    let (sender, result) = mpsc::channel();
     let spec = ShardSpec { name: "tool".to_owned(), cpu: None };
     let main = Box::new(move || {
         let future = make();
         let ended: std::pin::Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
-            told.send(future.await).expect("the caller waits");
+            sender.send(future.await).expect("the caller is waiting");
         });
         ended
     });
     Threads.start(spec, main).map_err(Failure::failed)?.join();
-    result.recv().map_err(|_| Failure::failed("the shard ended without a result"))
+    result.recv().map_err(|_| Failure::failed("the shard exited without a result"))
 }
 
-/// Buckets as the shard that uses them holds them.
+/// Converts buckets to the trait objects that a shard uses.
 pub(crate) fn shared(buckets: Vec<Opened>) -> Vec<Rc<dyn ObjectStore>> {
     let mut stores: Vec<Rc<dyn ObjectStore>> = Vec::new();
     for bucket in buckets {

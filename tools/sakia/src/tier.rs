@@ -1,7 +1,7 @@
-//! `sakia tier`: what topics have in the slow store (`status`), whether that is true (`verify`), and what to do if not (`repair`).
+//! `sakia tier`: shows (`status`), verifies (`verify`) and repairs (`repair`) tiered storage.
 //!
-//! Path: `__remote_log_metadata` from its leaders → the segments that brokers know, and where logs begin on the disks → beside them what the
-//! store holds (`look`, for `verify` and `repair`).
+//! All three read `__remote_log_metadata` to learn which remote segments the brokers know, and ask the leaders for
+//! their log start offsets. `verify` and `repair` then compare that with the objects in the store (`inspect`).
 
 mod look;
 mod repair;
@@ -32,54 +32,54 @@ use crate::failure::Failure;
 use crate::output::{or_none, print, row, table};
 use crate::{Asking, Shown};
 
-/// Leaders may be changing, or a broker restarts: then it is asked again.
+/// How long and how often requests are retried while leaders change or a broker restarts.
 const ASK_WITHIN: Duration = Duration::from_secs(30);
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
 const FETCH_BYTES: i32 = 8 << 20;
-/// Batches of the metadata topic are small.
+/// The limit on a decompressed batch of the metadata topic. Real batches are far smaller.
 const BATCH_BYTES_MAX: usize = 64 << 20;
 
-/// Verbs of `sakia tier`.
+/// Subcommands of `sakia tier`.
 #[derive(Subcommand)]
 pub(crate) enum TierCommand {
-    /// Lists what each partition has in the slow store
+    /// List the remote segments of each partition
     Status(StatusArguments),
-    /// Compares that with the store itself and with the logs, and names every difference
+    /// Compare the segment metadata with the object store and the logs, and report every difference
     Verify(verify::VerifyArguments),
-    /// Has brokers copy again what is damaged there, and deletes what belongs to nothing
+    /// Re-upload corrupt remote segments and delete orphaned objects
     Repair(repair::RepairArguments),
 }
 
-/// Which cluster.
+/// Arguments of `sakia tier status`.
 #[derive(Args)]
 pub(crate) struct StatusArguments {
     #[command(flatten)]
     asking: Asking,
 }
 
-/// A partition that has something in the slow store.
+/// A partition with remote segments.
 struct Tier {
     topic: String,
     key: PartitionKey,
     index: TierIndex,
-    /// First offset of the log; `None`: nobody leads.
+    /// The log start offset, or `None` if the partition has no leader.
     start: Option<i64>,
-    /// First offset on the leader's disk.
+    /// The leader's local log start offset.
     local_start: Option<i64>,
 }
 
-/// The cluster, and what it has there.
+/// A snapshot of the cluster's metadata and its tiered partitions.
 struct Cluster {
     id: String,
     metadata: MetadataResponse,
     tiers: Vec<Tier>,
-    /// Names of topics that are gone, as events still tell them.
+    /// The names of deleted topics that still have events in the metadata topic.
     gone: BTreeMap<TopicId, String>,
 }
 
 impl Cluster {
-    /// Adds a partition, with where its log begins.
+    /// Adds a partition and fetches its log start offsets.
     fn add(&mut self, mut tier: Tier) -> Result<(), Failure> {
         (tier.start, tier.local_start) = starts(&self.metadata, &tier)?;
         self.tiers.push(tier);
@@ -88,7 +88,7 @@ impl Cluster {
 }
 
 impl Tier {
-    /// Nothing is known of it yet.
+    /// Creates a partition without known segments or offsets.
     fn new(key: PartitionKey, topic: String) -> Self {
         Self { topic, key, index: TierIndex::default(), start: None, local_start: None }
     }
@@ -114,15 +114,15 @@ pub(crate) fn run(command: TierCommand) -> Result<(), Failure> {
     }
 }
 
-/// Everything that the metadata topic says of partitions that there are. Of others it may say for ever that they have segments: nobody told the
-/// end of a topic whose leaders were down when it was deleted.
+/// Reads the remote segment metadata of all existing partitions. Deleted partitions are excluded, because their
+/// segments are never marked as deleted if their leaders were down at the time.
 fn read(asking: &Asking) -> Result<Cluster, Failure> {
-    // A wrong address is told at once.
+    // Report a wrong address immediately instead of retrying.
     asking.connect()?;
     until_led(|| read_once(asking))
 }
 
-/// The same at a later time; also of partitions of which only the store has told since.
+/// Takes a new snapshot, and keeps the partitions of `before` that were found only in the object store.
 fn read_again(asking: &Asking, before: &Cluster) -> Result<Cluster, Failure> {
     let mut latest = read_once(asking)?;
     let known: BTreeSet<PartitionKey> = latest.tiers.iter().map(|tier| tier.key).collect();
@@ -134,7 +134,7 @@ fn read_again(asking: &Asking, before: &Cluster) -> Result<Cluster, Failure> {
     Ok(latest)
 }
 
-/// Asks until all that is needed for it is led, for a while. What took hours is not to be lost for one leader that changes.
+/// Retries `request` for a limited time, so that one leader change does not discard hours of work.
 fn until_led<T>(mut ask: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
     let deadline = Instant::now() + ASK_WITHIN;
     loop {
@@ -163,7 +163,7 @@ fn read_once(asking: &Asking) -> Result<Cluster, Failure> {
     Ok(cluster)
 }
 
-/// A partition that there is, with its topic. An event may name one that its topic never had.
+/// Looks up a partition and its topic. An event may name a partition that its topic never had.
 fn row_of<'a>(
     metadata: &'a MetadataResponse,
     key: &PartitionKey,
@@ -177,7 +177,7 @@ fn name_of(metadata: &MetadataResponse, key: &PartitionKey) -> Option<String> {
     row_of(metadata, key)?.0.name.clone()
 }
 
-/// Partitions of a topic and who leads them.
+/// Returns the index and the leader of each partition of a topic.
 fn leaders(metadata: &MetadataResponse, topic: &str) -> Vec<(i32, i32)> {
     let found = metadata.topics.iter().find(|found| found.name.as_deref() == Some(topic));
     let partitions = found.map(|found| found.partitions.as_slice()).unwrap_or_default();
@@ -186,11 +186,11 @@ fn leaders(metadata: &MetadataResponse, topic: &str) -> Vec<(i32, i32)> {
 
 fn connect(metadata: &MetadataResponse, leader: i32) -> Result<Client, Failure> {
     let broker = metadata.brokers.iter().find(|broker| broker.node_id == leader);
-    Client::connect(&address_of(broker.ok_or_else(|| Failure::failed("a partition has no leader at present"))?)?)
+    Client::connect(&address_of(broker.ok_or_else(|| Failure::failed("a partition currently has no leader"))?)?)
 }
 
 fn read_events(leader: &mut Client, partition: i32, tiers: &mut BTreeMap<PartitionKey, Tier>) -> Result<(), Failure> {
-    // Retention may have taken the first of them.
+    // Retention may have deleted the first events.
     let start = offset_for(leader, TIER_METADATA_TOPIC, partition, EARLIEST)?;
     let mut from = start.and_then(Offset::from_wire).unwrap_or(Offset::ZERO);
     loop {
@@ -215,7 +215,7 @@ fn read_events(leader: &mut Client, partition: i32, tiers: &mut BTreeMap<Partiti
         let answer = leader.ask_by_name(&request)?;
         check(answer.error_code, "reading the metadata topic", None)?;
         let row = answer.responses.into_iter().flat_map(|topic| topic.partitions).next();
-        let row = row.ok_or_else(|| Failure::failed("the leader did not answer for the metadata topic"))?;
+        let row = row.ok_or_else(|| Failure::failed("the leader's response does not include the metadata topic"))?;
         check(row.error_code, "reading the metadata topic", None)?;
         let records = row.records.unwrap_or_default();
         let read = for_each_record(&records, BATCH_BYTES_MAX, |placed| {
@@ -229,30 +229,30 @@ fn read_events(leader: &mut Client, partition: i32, tiers: &mut BTreeMap<Partiti
             let told = Duration::from_millis(u64::try_from(placed.timestamp_ms).unwrap_or_default());
             tier.index.take(placed.offset, &event, told);
         });
-        read.map_err(|error| Failure::failed(format!("the metadata topic cannot be read: {error}")))?;
+        read.map_err(|error| Failure::failed(format!("failed to read the metadata topic: {error}")))?;
         if from.get() >= row.high_watermark {
             return Ok(());
         }
         if records.is_empty() {
-            // Segments of which the rest tells would seem to belong to nothing.
-            return Err(Failure::failed(format!("the leader does not give all of {TIER_METADATA_TOPIC} at present")));
+            // With incomplete metadata, live segments would look like orphans.
+            return Err(Failure::failed(format!("the leader currently does not return all of {TIER_METADATA_TOPIC}")));
         }
     }
 }
 
-/// Where a partition's log begins, and where on its leader's disk.
+/// Returns the log start offset and the leader's local log start offset.
 fn starts(metadata: &MetadataResponse, tier: &Tier) -> Result<(Option<i64>, Option<i64>), Failure> {
     let Some(mut leader) = leader_of(metadata, tier)? else { return Ok((None, None)) };
     Ok((offset_at(&mut leader, tier, EARLIEST)?, offset_at(&mut leader, tier, EARLIEST_LOCAL)?))
 }
 
-/// Who leads a partition, if somebody does.
+/// Connects to the leader of a partition, if it has one.
 fn leader_of(metadata: &MetadataResponse, tier: &Tier) -> Result<Option<Client>, Failure> {
     let leader = row_of(metadata, &tier.key).map(|(_, partition)| partition.leader_id).filter(|leader| *leader >= 0);
     leader.map(|leader| connect(metadata, leader)).transpose()
 }
 
-/// What the leader of a partition answers for a special timestamp.
+/// Sends ListOffsets with one of Kafka's special timestamps.
 fn offset_at(leader: &mut Client, tier: &Tier, timestamp: i64) -> Result<Option<i64>, Failure> {
     offset_for(leader, &tier.topic, tier.key.partition.get(), timestamp)
 }
@@ -263,7 +263,7 @@ fn offset_for(leader: &mut Client, topic: &str, partition: i32, timestamp: i64) 
     let answer = leader.ask(&ListOffsetsRequest { replica_id: -1, topics, ..ListOffsetsRequest::default() })?;
     let row = answer.topics.into_iter().flat_map(|topic| topic.partitions).next();
     let error = row.as_ref().map_or(ErrorCode::None, |row| ErrorCode::from_wire(row.error_code));
-    // It is led elsewhere by now, or deleted.
+    // The leader has changed, or the topic was deleted.
     if matches!(error, ErrorCode::NotLeaderOrFollower | ErrorCode::UnknownTopicOrPartition) {
         check(error.code(), &format!("{topic}-{partition}"), None)?;
     }
@@ -296,10 +296,10 @@ fn status(tiers: &[Tier], shown: &Shown) -> Result<(), Failure> {
     let values: Vec<Value> = tiers.iter().map(value).collect();
     print(shown.form(), &Value::Array(values), || {
         if tiers.is_empty() {
-            return "nothing is in the slow store\n".to_owned();
+            return "tiered storage is empty\n".to_owned();
         }
         let titles: [&dyn ToString; 7] =
-            [&"topic", &"partition", &"segments", &"unfinished", &"MiB", &"offsets", &"disk from"];
+            [&"topic", &"partition", &"segments", &"unfinished", &"MiB", &"offsets", &"local start"];
         let mut rows = vec![row(titles)];
         rows.extend(tiers.iter().map(|tier| {
             let segments = tier.segments();
@@ -313,7 +313,7 @@ fn status(tiers: &[Tier], shown: &Shown) -> Result<(), Failure> {
     })
 }
 
-/// The offsets of segments, which come by their first, so that holes show.
+/// Merges offset ranges that are sorted by their start, and formats them so that gaps are visible.
 fn stretches(segments: impl Iterator<Item = (i64, i64)>) -> String {
     let mut joined: Vec<(i64, i64)> = Vec::new();
     for (base, next) in segments {
@@ -330,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn offsets_that_were_given_up_show_as_a_hole() {
+    fn missing_offsets_appear_as_a_gap() {
         assert_eq!(stretches([(0, 5), (5, 9), (6, 8), (20, 30)].into_iter()), "0..9 20..30");
     }
 }

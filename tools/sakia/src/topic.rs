@@ -1,4 +1,4 @@
-//! `sakia topic`: create, list, describe, delete.
+//! `sakia topic`: creates, lists, describes and deletes topics.
 
 use clap::Subcommand;
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
@@ -14,43 +14,43 @@ use crate::failure::Failure;
 use crate::output::{list, print, row, table};
 use crate::properties::key_value;
 
-/// The controller's patience with a request; ours is longer.
+/// The timeout that the controller applies to a request. The client's own timeout is longer.
 const TIMEOUT_MS: i32 = 10_000;
 
-/// Verbs of `sakia topic`.
+/// Subcommands of `sakia topic`.
 #[derive(Subcommand)]
 pub(crate) enum TopicCommand {
-    /// Creates a topic
+    /// Create a topic
     Create {
-        /// Its name
+        /// Topic name
         name: String,
-        /// Its partitions; the broker's default unless given
+        /// Number of partitions; defaults to num.partitions
         #[arg(long)]
         partitions: Option<i32>,
-        /// Its replicas; the broker's default unless given
+        /// Number of replicas; defaults to default.replication.factor
         #[arg(long)]
         replication_factor: Option<i16>,
-        /// A setting of the topic; may be repeated
+        /// Topic config to set; may be repeated
         #[arg(long = "config", value_name = "KEY=VALUE")]
         configs: Vec<String>,
         #[command(flatten)]
         asking: Asking,
     },
-    /// Lists topics
+    /// List topics
     List {
         #[command(flatten)]
         asking: Asking,
     },
-    /// Shows partitions with leaders and replicas
+    /// Show partitions with their leaders and replicas
     Describe {
-        /// Topics; all unless given
+        /// Topic names; defaults to all topics
         names: Vec<String>,
         #[command(flatten)]
         asking: Asking,
     },
-    /// Deletes topics
+    /// Delete topics
     Delete {
-        /// Topics
+        /// Topic names
         #[arg(required = true)]
         names: Vec<String>,
         #[command(flatten)]
@@ -135,7 +135,7 @@ fn describe(names: &[String], asking: &Asking) -> Result<(), Failure> {
     Failure::of_all(&failures)
 }
 
-/// Topics with all their partitions, which come page by page; all topics if none is named.
+/// Describes the given topics, or all topics if `names` is empty, and follows the pagination cursor.
 fn described(client: &mut Client, names: &[String]) -> Result<Vec<DescribeTopicPartitionsResponseTopic>, Failure> {
     let topics = names.iter().map(|name| TopicRequest { name: name.clone() }).collect();
     let mut request = DescribeTopicPartitionsRequest { topics, ..Default::default() };
@@ -175,7 +175,8 @@ fn topic_value(topic: &DescribeTopicPartitionsResponseTopic) -> Value {
 
 fn delete(names: &[String], asking: &Asking) -> Result<(), Failure> {
     let mut client = asking.connect()?;
-    // Versions below 6 name topics in one field, later ones in another; each version writes its own.
+    // Versions below 6 use `topic_names` and later versions use `topics`. The encoder writes only the field that
+    // applies.
     let request = DeleteTopicsRequest {
         topics: names.iter().map(|name| DeleteTopicState { name: Some(name.clone()), ..Default::default() }).collect(),
         topic_names: names.to_vec(),

@@ -1,4 +1,4 @@
-//! `sakia wal dump`: what stands in front of a combined object: who wrote it, and its slices.
+//! `sakia wal dump`: shows the header and the slices of a WAL object.
 
 use std::path::Path;
 
@@ -13,17 +13,17 @@ use crate::failure::Failure;
 use crate::output::{print, row, table};
 use crate::store;
 
-/// Read first of an object in a bucket; most heads are shorter.
+/// The size of the first GET. Most object headers are shorter.
 const FIRST_READ_BYTES: usize = 4096;
 
-/// Verbs of `sakia wal`.
+/// Subcommands of `sakia wal`.
 #[derive(Subcommand)]
 pub(crate) enum WalCommand {
-    /// Shows the head of a combined object
+    /// Show the header and the slices of a WAL object
     Dump {
-        /// A file; with --storage-url an object, named with or without the bucket's prefix
+        /// Path of a file or, with --storage-url, key of an object, with or without the bucket's prefix
         object: String,
-        /// The bucket, as in remote.wal.storage.url; keys from the environment, as a broker has them
+        /// URL of the bucket, as in remote.wal.storage.url; credentials come from the environment
         #[arg(long, value_name = "URL")]
         storage_url: Option<String>,
         #[command(flatten)]
@@ -36,14 +36,14 @@ pub(crate) fn run(command: &WalCommand) -> Result<(), Failure> {
     let bytes = match storage_url {
         Some(url) => fetch(object, url)?,
         None => std::fs::read(Path::new(object)).map_err(|error| {
-            Failure::failed(format!("cannot read {object} (is it in a bucket? --storage-url): {error}"))
+            Failure::failed(format!("failed to read {object} (use --storage-url if it is in a bucket): {error}"))
         })?,
     };
     let head = read_head(&bytes).map_err(|error| Failure::failed(format!("{object}: {error}")))?;
     print(shown.form(), &value_of(&head), || text_of(&head))
 }
 
-/// Reads from byte 0 until the head is whole.
+/// Reads an object from its start until the header is complete.
 fn fetch(key: &str, url: &str) -> Result<Vec<u8>, Failure> {
     let opened = store::open(url)?;
     let key = ObjectKey::new(&name_in_bucket(key, &opened.prefix));
@@ -54,7 +54,7 @@ fn fetch(key: &str, url: &str) -> Result<Vec<u8>, Failure> {
             let end = u64::try_from(wanted).expect("usize fits u64");
             let bytes = match opened.store.get(&key, 0..end).await {
                 Ok(bytes) => bytes,
-                // A small object ends before the first read does.
+                // The object is shorter than the requested range.
                 Err(sakia_remote::store::StoreError::OutOfRange { length: Some(length), .. }) => {
                     opened.store.get(&key, 0..length).await?
                 }
@@ -69,7 +69,8 @@ fn fetch(key: &str, url: &str) -> Result<Vec<u8>, Failure> {
     answer.map_err(|error| Failure::failed(format!("{name}: {error}")))
 }
 
-/// The whole name of an object as people see it: below the prefix or with it, or as a file, whose name begins with `=`.
+/// Returns the full key for a name that a user gave. The name may omit the prefix, and may be a path of the file store,
+/// whose last component begins with `=`.
 fn name_in_bucket(seen: &str, prefix: &str) -> String {
     let seen = seen.trim_start_matches('/');
     let name = match seen.rsplit_once('/') {
@@ -150,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_object_is_found_by_every_name_that_people_see() {
+    fn object_key_is_accepted_in_every_form() {
         for seen in ["dev/c/wal/1/7/003", "c/wal/1/7/003", "c/wal/1/7/=003", "/dev/c/wal/1/7/=003"] {
             assert_eq!(name_in_bucket(seen, "dev"), "dev/c/wal/1/7/003");
         }

@@ -1,4 +1,4 @@
-//! `sakia cost model` counts with the prices that a broker of the same settings has.
+//! Checks that `sakia cost model` uses the same prices as a broker with the same configuration.
 
 use std::process::{Command, Output};
 
@@ -9,7 +9,7 @@ fn model(words: &[&str]) -> Output {
     command.args(["cost", "model", "--json"]).args(words).env_clear().output().expect("it runs")
 }
 
-/// Dollars for a month of 100 PUTs a second, and whose prices these are.
+/// Returns the monthly cost of 100 PUT requests per second, and the source of the prices.
 fn puts(words: &[&str]) -> (String, String) {
     let output = model(words);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -21,7 +21,7 @@ fn puts(words: &[&str]) -> (String, String) {
 }
 
 #[test]
-fn own_prices_come_from_the_settings_and_the_command_line_wins() {
+fn prices_come_from_the_config_and_overrides_take_precedence() {
     let file = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("prices.properties");
     let text = "node.id=1\nremote.wal.price.puts.1000=0.002\nremote.wal.price.source=our contract\n";
     std::fs::write(&file, text).expect("written");
@@ -36,7 +36,7 @@ fn own_prices_come_from_the_settings_and_the_command_line_wins() {
 }
 
 #[test]
-fn a_price_that_is_none_is_refused_and_so_are_two_lists() {
+fn invalid_prices_and_conflicting_price_sources_are_rejected() {
     let refused = |words: &[&str], why: &str| {
         let output = model(words);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();

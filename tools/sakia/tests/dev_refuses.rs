@@ -1,18 +1,18 @@
-//! `sakia dev` refuses what cannot work with one clear line and exit code 2, and touches nothing.
+//! Checks that `sakia dev` rejects an impossible start with one line and exit code 2, and changes no files.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-/// Highest port of a cluster above its base; ports of the system's own choice lie above the last base.
+/// The offset of a cluster's highest port from its base port. All bases are below the ephemeral port range.
 const LAST_PORT: u16 = 844;
 const BASES: std::ops::Range<u16> = 26_000..31_000;
 
 fn folder(name: &str) -> PathBuf {
     let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
     let _ = std::fs::remove_dir_all(&folder);
-    std::fs::create_dir_all(&folder).expect("a folder for the test");
+    std::fs::create_dir_all(&folder).expect("the test directory is created");
     folder
 }
 
@@ -27,7 +27,7 @@ fn refused(output: &Output) -> String {
     said
 }
 
-/// The highest port of a cluster: everything below it is free or the line names another one.
+/// Returns a base port and a listener that occupies the cluster's highest port.
 fn base_with_a_taken_port() -> (u16, TcpListener) {
     BASES
         .filter(|base| base % 100 == 0)
@@ -36,20 +36,20 @@ fn base_with_a_taken_port() -> (u16, TcpListener) {
 }
 
 #[test]
-fn a_taken_port_is_named_with_who_needs_it() {
+fn port_in_use_is_reported_with_its_process() {
     let (base, other) = base_with_a_taken_port();
     let folder = folder("dev-port");
     let said = refused(&dev(&["--data", folder.to_str().expect("text"), "--port-base", &base.to_string()]));
     assert!(said.contains(&(base + LAST_PORT).to_string()) && said.contains("controller 3"), "{said}");
-    assert!(said.contains("--port-base"), "what to do: {said}");
+    assert!(said.contains("--port-base"), "the error must name the remedy: {said}");
     drop(other);
-    assert!(!folder.join("broker-1").exists(), "nothing was begun");
+    assert!(!folder.join("broker-1").exists(), "nothing was started");
 }
 
 #[test]
-fn a_fresh_start_that_is_refused_has_deleted_nothing() {
+fn rejected_fresh_start_deletes_nothing() {
     let folder = folder("dev-fresh");
-    // As an earlier version left it.
+    // Recreate a data directory without the owner marker.
     let kept = ["dev.lock", "controller-3.properties", "broker-1/kept"].map(|name| folder.join(name));
     std::fs::create_dir(folder.join("broker-1")).expect("created");
     kept.iter().for_each(|path| std::fs::write(path, "").expect("written"));
@@ -62,19 +62,19 @@ fn a_fresh_start_that_is_refused_has_deleted_nothing() {
 }
 
 #[test]
-fn a_folder_of_somebody_else_is_left_alone() {
+fn foreign_data_directory_is_not_modified() {
     let folder = folder("dev-foreign");
     std::fs::create_dir(folder.join("bucket")).expect("created");
     for words in [&["--fresh"][..], &[]] {
         let said = refused(&dev(&[words, &["--data", folder.to_str().expect("text")]].concat()));
-        assert!(said.contains("did not make") && said.contains("--data"), "{said}");
+        assert!(said.contains("did not create") && said.contains("--data"), "{said}");
     }
     let names = std::fs::read_dir(&folder).expect("there").map(|entry| entry.expect("there").file_name());
     assert_eq!(names.collect::<Vec<_>>(), ["bucket"]);
 }
 
 #[test]
-fn a_folder_has_one_owner() {
+fn data_directory_has_one_owner() {
     let folder = folder("dev-lock");
     let lock = File::create(folder.join("dev.lock")).expect("created");
     lock.lock().expect("locked");
@@ -83,9 +83,9 @@ fn a_folder_has_one_owner() {
 }
 
 #[test]
-fn a_restart_needs_a_first_start_and_a_node_that_exists() {
+fn restart_requires_an_existing_cluster_and_node() {
     let folder = folder("dev-restart");
     let folder = folder.to_str().expect("text");
-    assert!(refused(&dev(&["--data", folder, "--restart", "1"])).contains("without --restart"));
-    assert!(refused(&dev(&["--data", folder, "--restart", "7"])).contains("nodes 1, 2"));
+    assert!(refused(&dev(&["--data", folder, "--restart", "1"])).contains("omit --restart"));
+    assert!(refused(&dev(&["--data", folder, "--restart", "7"])).contains("the nodes are 1 and 2"));
 }

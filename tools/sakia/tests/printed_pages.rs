@@ -1,10 +1,10 @@
-//! Pages of the documentation that are printed from the code say what it says.
+//! Checks that the generated documentation pages are up to date.
 
 use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn printed_pages_are_what_the_program_prints() {
+fn generated_pages_match_the_code() {
     for (name, word) in [("SETTINGS.md", "settings"), ("METRICS.md", "metrics")] {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name);
         let text = std::fs::read_to_string(&page).unwrap_or_default();

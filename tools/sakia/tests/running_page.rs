@@ -1,4 +1,4 @@
-//! What docs/RUNNING.md tells people to write is there: files that start, commands with their options, settings, metrics.
+//! Checks that the config files, commands, config keys and metrics in docs/RUNNING.md are valid.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,13 +11,13 @@ fn page() -> String {
     std::fs::read_to_string(path).expect("the page is there")
 }
 
-/// Lines to copy, block by block.
+/// Returns the lines of each indented code block.
 fn blocks(page: &str) -> Vec<Vec<&str>> {
     let lines: Vec<Option<&str>> = page.lines().map(|line| line.strip_prefix("    ")).collect();
     lines.split(Option::is_none).map(|block| block.iter().copied().flatten().collect()).collect()
 }
 
-/// What the program prints for these words.
+/// Runs `sakia` and returns its standard output.
 fn printed(words: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_sakia")).args(words).output().expect("it runs");
     assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -25,16 +25,16 @@ fn printed(words: &[&str]) -> String {
 }
 
 #[test]
-fn its_files_are_those_of_a_controller_and_a_broker() {
+fn example_config_files_are_valid() {
     let page = page();
     let mut roles = Vec::new();
     for file in blocks(&page) {
         if !file.first().is_some_and(|line| line.starts_with("process.roles=")) {
             continue;
         }
-        let pairs = file.iter().map(|line| line.split_once('=').expect("a setting in each line"));
+        let pairs = file.iter().map(|line| line.split_once('=').expect("each line is key=value"));
         let texts: BTreeMap<String, String> = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-        let (settings, warnings) = Settings::from_properties(&texts).expect("nothing is refused");
+        let (settings, warnings) = Settings::from_properties(&texts).expect("the config is valid");
         assert!(warnings.is_empty(), "{warnings:?}");
         roles.push(settings.roles);
     }
@@ -42,7 +42,7 @@ fn its_files_are_those_of_a_controller_and_a_broker() {
 }
 
 #[test]
-fn its_commands_take_their_options() {
+fn example_commands_use_existing_options() {
     let (page, settings) = (page(), printed(&["settings"]));
     let mut commands = 0;
     for line in blocks(&page).into_iter().flatten().filter_map(|line| line.strip_prefix("sakia ")) {
@@ -62,7 +62,7 @@ fn its_commands_take_their_options() {
 }
 
 #[test]
-fn settings_and_metrics_that_it_names_exist() {
+fn mentioned_configs_and_metrics_exist() {
     let (page, settings, metrics) = (page(), printed(&["settings"]), printed(&["metrics"]));
     let mut names = 0;
     for quoted in page.split('`').skip(1).step_by(2) {

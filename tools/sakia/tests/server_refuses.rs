@@ -1,4 +1,4 @@
-//! `sakia server` refuses what cannot work with one clear line and exit code 2, before anything is started.
+//! Checks that `sakia server` rejects an impossible start with one line and exit code 2.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
@@ -8,15 +8,15 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-/// A folder of this test, empty.
+/// Creates an empty directory for one test.
 fn folder(name: &str) -> PathBuf {
     let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
     let _ = std::fs::remove_dir_all(&folder);
-    std::fs::create_dir_all(&folder).expect("a folder for the test");
+    std::fs::create_dir_all(&folder).expect("the test directory is created");
     folder
 }
 
-/// A broker with these settings on top of valid ones.
+/// Returns the command for a broker with a valid config and these overrides.
 fn server_command(name: &str, overrides: &[&str]) -> Command {
     let folder = folder(name);
     let config = folder.join("server.properties");
@@ -34,7 +34,7 @@ fn server_command(name: &str, overrides: &[&str]) -> Command {
     command
 }
 
-/// Runs one to its end.
+/// Runs a broker until it exits.
 fn server(name: &str, overrides: &[&str]) -> Output {
     server_command(name, overrides).output().expect("it runs")
 }
@@ -47,19 +47,19 @@ fn refused(output: &Output) -> String {
 }
 
 #[test]
-fn an_unknown_setting_is_named_with_the_nearest() {
+fn unknown_config_is_reported_with_the_nearest_key() {
     let said = refused(&server("unknown", &["node.idd=1"]));
     assert!(said.contains("node.idd") && said.contains("`node.id`"), "{said}");
 }
 
 #[test]
-fn a_setting_that_cannot_work_is_refused_with_the_reason() {
+fn unsupported_config_is_rejected_with_the_reason() {
     let said = refused(&server("refused", &["zookeeper.connect=localhost:2181"]));
     assert!(said.contains("ZooKeeper"), "{said}");
 }
 
 #[test]
-fn a_taken_port_is_named() {
+fn port_in_use_is_reported() {
     let other = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let port = other.local_addr().expect("bound").port();
     let said = refused(&server("port", &[&format!("listeners=PLAINTEXT://127.0.0.1:{port}")]));
@@ -67,14 +67,14 @@ fn a_taken_port_is_named() {
 }
 
 #[test]
-fn a_data_folder_that_cannot_be_used_is_named() {
+fn unusable_log_directory_is_reported() {
     let said = refused(&server("data", &["log.dirs=/proc/no/such"]));
     assert!(said.contains("/proc/no/such"), "{said}");
 }
 
-/// A machine may get its keys later, so nothing is refused: followers take record bytes until then.
+/// Credentials may become available later, so the broker starts and followers use direct replication until then.
 #[test]
-fn a_bucket_without_keys_is_told_with_what_to_do() {
+fn missing_credentials_are_logged_with_the_remedy() {
     let settings = [
         "remote.log.wal.storage.system.enable=true",
         "remote.wal.storage.url=s3://some-bucket/prefix?endpoint=http://127.0.0.1:1",
@@ -95,7 +95,7 @@ fn a_bucket_without_keys_is_told_with_what_to_do() {
 }
 
 #[test]
-fn a_bucket_whose_folder_is_not_there_is_refused_and_not_made() {
+fn missing_file_store_directory_is_rejected_and_not_created() {
     let missing = folder("volume").join("not-mounted");
     let url = format!("remote.wal.storage.url=file://{}", missing.display());
     let said = refused(&server("volume-broker", &["remote.log.wal.storage.system.enable=true", &url]));
@@ -104,7 +104,7 @@ fn a_bucket_whose_folder_is_not_there_is_refused_and_not_made() {
 }
 
 #[test]
-fn a_file_that_is_missing_is_named() {
+fn missing_config_file_is_reported() {
     let output = Command::new(env!("CARGO_BIN_EXE_sakia")).args(["server", "--config", "/no/such"]).output();
     assert!(refused(&output.expect("it runs")).contains("/no/such"));
 }

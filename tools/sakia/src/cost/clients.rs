@@ -1,7 +1,8 @@
-//! `sakia cost clients`: who reads the slow store, and what that has cost since the brokers began (KIP-1267).
+//! `sakia cost clients`: attributes tiered storage reads and their cost to clients (KIP-1267).
 //!
-//! Path: metrics pages of brokers (by client id and topic) → beside each client the groups whose members call themselves so → what costs most
-//! first. Each dollar stands in one row, so rows add up to the total.
+//! The command sums the brokers' metrics by client id and topic, looks up each client's consumer groups, and sorts the
+//! rows by cost. Figures count from the start of each broker. Every dollar appears in exactly one row, so the rows add
+//! up to the total.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,21 +20,21 @@ use crate::output::{print, row, table};
 
 const REQUESTS: &str = "kafka_server_remote_fetch_requests_total";
 
-/// Which brokers, and how they are summed.
+/// Arguments of `sakia cost clients`.
 #[derive(Args)]
 pub(crate) struct ClientsArguments {
-    /// Metrics page of a broker; once for each broker
+    /// Metrics URL of a broker; repeat for each broker
     #[arg(long, default_values = page::OF_DEV, value_name = "URL")]
     metrics: Vec<String>,
-    /// One row for each consumer group, instead of each client and topic. What a client read that has left its group is charged to that
-    /// group only if the client id tells it, as Java's own do (consumer-GROUP-1)
+    /// Show one row per consumer group instead of per client and topic. A client that has left its group is attributed
+    /// to it only if the client id contains the group, as Java's default ids do (consumer-GROUP-1)
     #[arg(long)]
     by_group: bool,
     #[command(flatten)]
     asking: Asking,
 }
 
-/// What somebody has read.
+/// The tiered storage usage of one row.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 struct Sums {
     requests: f64,
@@ -50,7 +51,7 @@ impl Sums {
         self.dollars += other.dollars;
     }
 
-    /// What a family counts here; `None`: nothing.
+    /// Returns the field that a metric family contributes to, if any.
     fn counted_by(&mut self, family: &str) -> Option<&mut f64> {
         match family {
             REQUESTS => Some(&mut self.requests),
@@ -62,24 +63,24 @@ impl Sums {
     }
 }
 
-/// Client id and topic.
+/// A client id and a topic.
 type Reader = (String, String);
 
-/// A row: groups, client, topic.
+/// The key of a row: groups, client id and topic.
 type Name = [String; 3];
 
-/// The row of all others where each group has one.
-const NO_GROUP: &str = "clients in no group now";
+/// The label of the row for clients without a group, with `--by-group`.
+const NO_GROUP: &str = "clients without a group";
 
-/// A Java consumer without a `client.id` calls itself this, its group, and a number or its `group.instance.id`.
+/// The default `client.id` of a Java consumer is this prefix, its group, and a number or its `group.instance.id`.
 const JAVA_PREFIX: &str = "consumer-";
 
-/// Which group a client reads for. Metrics do not say it, and coordinators forget members that leave.
+/// Maps client ids to consumer groups. Metrics have no group label, and coordinators forget members that leave.
 #[derive(Default)]
 struct Groups {
-    /// All groups, also those without members.
+    /// All groups, including empty ones.
     names: BTreeSet<String>,
-    /// Groups by the client ids of their members, as labels have them.
+    /// The groups of each client id. Ids are sanitized like metric labels.
     of_members: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -104,14 +105,15 @@ impl Groups {
         Ok(found)
     }
 
-    /// The group of a client; empty if nobody knows it. A client id that several groups use is charged to all of them together.
+    /// Returns the group of a client, or an empty string if it is unknown. A client id that several groups use is
+    /// attributed to all of them jointly.
     fn of(&self, client: &str) -> String {
         if let Some(groups) = self.of_members.get(client) {
             return groups.iter().cloned().collect::<Vec<_>>().join(", ");
         }
         let Some(rest) = client.strip_prefix(JAVA_PREFIX) else { return String::new() };
         let is_named = |group: &&String| rest.strip_prefix(group.as_str()).is_some_and(|rest| rest.starts_with('-'));
-        // `consumer-a-b-1` is of `a-b`, where there is such a group, and not of `a`.
+        // `consumer-a-b-1` belongs to `a-b` if that group exists, and not to `a`.
         self.names.iter().filter(is_named).max_by_key(|group| group.len()).cloned().unwrap_or_default()
     }
 }
@@ -121,7 +123,7 @@ pub(crate) fn run(arguments: &ClientsArguments) -> Result<(), Failure> {
     for url in &arguments.metrics {
         let page = page::read(url)?;
         if !page.contains(REQUESTS) {
-            let why = "does not tell clients apart: set remote.log.metrics.cost.attribution.enabled=true";
+            let why = "has no per-client metrics: set remote.log.metrics.cost.attribution.enabled=true";
             return Err(Failure::refused(format!("{url} {why}")));
         }
         add(&mut read, &page);
@@ -133,7 +135,7 @@ pub(crate) fn run(arguments: &ClientsArguments) -> Result<(), Failure> {
     let left_out = brokers.saturating_sub(arguments.metrics.len());
     let readers: Vec<Value> = rows.iter().map(value_of).collect();
     let value = json!({ "readers": readers, "total_dollars": total.dollars, "brokers_left_out": left_out });
-    let lack = format!("{left_out} of {brokers} brokers are left out: name the page of each with --metrics\n");
+    let lack = format!("{left_out} of {brokers} brokers are not included: pass the URL of each with --metrics\n");
     print(arguments.asking.shown.form(), &value, || text_of(&rows, &total) + if left_out > 0 { &lack } else { "" })
 }
 
@@ -194,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_dollar_stands_in_one_row_by_client_and_by_group() {
+    fn each_dollar_appears_in_exactly_one_row() {
         let page = "kafka_server_remote_fetch_requests_total{client_id=\"a\",topic=\"x\"} 3\n\
             kafka_server_remote_fetch_cost_usd_total{client_id=\"a\",topic=\"x\"} 0.5\n\
             kafka_server_remote_fetch_cost_usd_total{client_id=\"a\",topic=\"y\"} 2\n\
@@ -221,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_left_its_group_is_charged_to_it_if_its_name_tells_it_and_else_to_none() {
+    fn departed_client_is_attributed_by_its_id_or_to_no_group() {
         let groups = Groups {
             names: ["a", "a-b", "c"].map(str::to_owned).into(),
             of_members: BTreeMap::from([("consumer-a-1".to_owned(), ["c".to_owned()].into())]),

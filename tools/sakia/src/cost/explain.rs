@@ -1,6 +1,7 @@
-//! `sakia cost explain`: what running brokers cost, by cause, from two looks at their metrics.
+//! `sakia cost explain`: shows the cost of running brokers by cause, from two scrapes of their metrics.
 //!
-//! Brokers count requests, bytes and dollars at the prices of their settings; here they are only taken as rates.
+//! Brokers count requests, bytes and dollars at their configured prices. This command only converts the counters to
+//! rates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
@@ -18,20 +19,20 @@ use crate::output::{print, row, table};
 const HOUR: f64 = 3600.0;
 const MONTH_HOURS: f64 = 720.0;
 
-/// Which brokers, and for how long.
+/// Arguments of `sakia cost explain`.
 #[derive(Args)]
 pub(crate) struct ExplainArguments {
-    /// Metrics page of a broker; once for each broker
+    /// Metrics URL of a broker; repeat for each broker
     #[arg(long, default_values = page::OF_DEV, value_name = "URL")]
     metrics: Vec<String>,
-    /// Time between two looks; a load that changes needs more
+    /// Seconds between the two scrapes; use more for a fluctuating load
     #[arg(long, default_value = "10", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
     #[command(flatten)]
     shown: Shown,
 }
 
-/// What a family of metrics adds to a row.
+/// The column that a metric family contributes to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Column {
     Requests,
@@ -39,7 +40,7 @@ enum Column {
     Dollars,
 }
 
-/// Families whose first label is the cause.
+/// The metric families whose first label is the cause.
 const COUNTED: [(&str, Column); 9] = [
     ("kafka_server_remote_wal_put_requests_total", Column::Requests),
     ("kafka_server_remote_wal_get_requests_total", Column::Requests),
@@ -54,7 +55,7 @@ const COUNTED: [(&str, Column); 9] = [
 
 const PRICES: &str = "sakia_cost_prices";
 
-/// Of one cause.
+/// The usage of one cause.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 struct Sums {
     requests: f64,
@@ -71,7 +72,7 @@ impl Sums {
         }
     }
 
-    /// What came since `before`, per hour. `None`: the counts began anew meanwhile.
+    /// Returns the hourly rates since `before`, or `None` if the counters were reset.
     fn per_hour(&self, before: &Self, seconds: f64) -> Option<Self> {
         let rate = |now: f64, before: f64| (now - before) / seconds * HOUR;
         let rates = Self {
@@ -89,7 +90,7 @@ impl Sums {
     }
 }
 
-/// What one broker has used so far.
+/// The cumulative usage of one broker.
 #[derive(Clone, PartialEq, Default, Debug)]
 struct Used {
     causes: BTreeMap<String, Sums>,
@@ -97,7 +98,7 @@ struct Used {
 }
 
 impl Used {
-    /// Adds a page in Prometheus' text format.
+    /// Adds the samples of a scrape in the Prometheus text format.
     fn add(&mut self, page: &str) {
         for sample in page::samples(page) {
             let Some((_, cause)) = sample.labels.first() else { continue };
@@ -113,7 +114,7 @@ impl Used {
     fn read(url: &str) -> Result<Self, Failure> {
         let page = page::read(url)?;
         if !page.contains(PRICES) {
-            let why = "has no bill: it is no broker, or one without remote.log.wal.storage.system.enable";
+            let why = "has no cost metrics: it is not a broker, or remote.log.wal.storage.system.enable is not set";
             return Err(Failure::refused(format!("{url} {why}")));
         }
         let mut used = Self::default();
@@ -122,8 +123,8 @@ impl Used {
     }
 }
 
-/// What all brokers use per hour, what costs most first. `None`: one of them began anew between the looks. In sums of all the others would
-/// hide that.
+/// Returns the hourly usage of all brokers, most expensive cause first. Returns `None` if a broker restarted between
+/// the scrapes, which the sum over all brokers would hide.
 fn rates(before: &[Used], after: &[Used], seconds: f64) -> Option<Vec<(String, Sums)>> {
     let mut rates: BTreeMap<String, Sums> = BTreeMap::new();
     for (before, after) in before.iter().zip(after) {
@@ -145,7 +146,7 @@ pub(crate) fn run(arguments: &ExplainArguments) -> Result<(), Failure> {
     let seconds = began.elapsed().as_secs_f64();
     let after = look()?;
     let rates = rates(&before, &after, seconds);
-    let mut rates = rates.ok_or_else(|| Failure::failed("a broker was started anew meanwhile; ask again"))?;
+    let mut rates = rates.ok_or_else(|| Failure::failed("a broker restarted during the measurement; try again"))?;
     let prices: BTreeSet<String> = after.into_iter().flat_map(|used| used.prices).collect();
     let mut total = Sums::default();
     rates.iter().for_each(|(_, rate)| total.add(rate));
@@ -170,7 +171,7 @@ fn value_of(cause: &str, rate: &Sums) -> Value {
 
 fn text_of(rates: &[(String, Sums)], prices: &BTreeSet<String>) -> String {
     let titles = ["requests/hour", "GiB/hour", "dollars/hour", "dollars/month"].map(|title| format!("{title:>13}"));
-    let mut rows = vec![row([&"cause", &titles[0], &titles[1], &titles[2], &titles[3], &"for"])];
+    let mut rows = vec![row([&"cause", &titles[0], &titles[1], &titles[2], &titles[3], &"description"])];
     rows.extend(rates.iter().map(|(cause, rate)| {
         let requests = format!("{:>13.0}", rate.requests);
         let gib = format!("{:>13.3}", rate.bytes / GIB);
@@ -183,18 +184,18 @@ fn text_of(rates: &[(String, Sums)], prices: &BTreeSet<String>) -> String {
 
 fn meaning(cause: &str) -> &'static str {
     match cause {
-        "wal" => "combined objects written",
-        "follower" => "objects read by followers",
-        "search" => "what a new leader's log may lack, looked for and read back after a restart or failover",
-        "probe" => "the look at the bucket at every start",
-        "sweep" => "old objects listed and deleted",
-        "warm" => "a connection kept for the next object",
-        "tier" => "closed segments copied to the slow store and deleted there",
-        "tier_read" => "records read from the slow store",
-        "kept" => "objects in the bucket until they are deleted",
-        "tier_kept" => "segments in the slow store until they are deleted",
-        "control" => "followers' fetches between zones, without records",
-        "records" => "records to followers between zones: fallback, topics without the object path",
+        "wal" => "uploading WAL objects",
+        "follower" => "followers downloading WAL objects",
+        "search" => "recovering missing records from the remote WAL after a restart or failover",
+        "probe" => "checking the bucket at startup",
+        "sweep" => "listing and deleting expired WAL objects",
+        "warm" => "keeping connections to the bucket open",
+        "tier" => "uploading and deleting segments in tiered storage",
+        "tier_read" => "reading records from tiered storage",
+        "kept" => "storing WAL objects",
+        "tier_kept" => "storing segments in tiered storage",
+        "control" => "cross-zone replica fetches, excluding records",
+        "records" => "cross-zone direct replication: fallback, and topics without the remote WAL",
         _ => "",
     }
 }
@@ -222,26 +223,26 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_differences_by_cause_over_brokers_and_the_dearest_comes_first() {
+    fn rates_are_summed_over_brokers_and_sorted_by_cost() {
         let (before, after) = ([BEFORE, BEFORE].map(used), [AFTER, AFTER].map(used));
         assert_eq!(before[0].prices, BTreeSet::from(["a list, 2025-04".to_owned()]));
         let expected = [
             ("control".to_owned(), Sums { requests: 0.0, bytes: 200.0, dollars: 4.0 }),
             ("wal".to_owned(), Sums { requests: 20.0, bytes: 0.0, dollars: 2.0 }),
         ];
-        assert_eq!(rates(&before, &after, 3600.0).expect("nothing began anew"), expected);
-        assert_eq!(rates(&after, &before, 3600.0), None, "counts went back");
+        assert_eq!(rates(&before, &after, 3600.0).expect("no counter was reset"), expected);
+        assert_eq!(rates(&after, &before, 3600.0), None, "the counters decreased");
     }
 
     #[test]
-    fn a_broker_that_began_anew_is_seen_whatever_the_others_count() {
+    fn restart_of_one_broker_is_detected_despite_the_others() {
         let busy = "kafka_server_remote_wal_put_requests_total{purpose=\"wal\",status=\"2xx\"} 900\n\
             sakia_cost_dollars_total{cause=\"wal\"} 900\n";
         assert_eq!(rates(&[AFTER, BEFORE].map(used), &[BEFORE, busy].map(used), 3600.0), None);
     }
 
     #[test]
-    fn every_cause_of_a_bill_has_a_meaning() {
+    fn every_cost_cause_has_a_description() {
         use sakia_remote::cost::{Cause, S3_STANDARD, Usage};
         let usage = Usage {
             requests: Default::default(),

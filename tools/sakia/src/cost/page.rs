@@ -1,4 +1,4 @@
-//! Metrics pages of brokers, in Prometheus' text format.
+//! Fetches and parses a broker's metrics in the Prometheus text format.
 //!
 //! ```text
 //! name{label="value",other="a \"quoted\" one"} 12.5
@@ -13,31 +13,31 @@ use crate::failure::Failure;
 
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Those of the brokers of `sakia dev`.
+/// The metrics URLs of the brokers of `sakia dev`.
 pub(super) const OF_DEV: [&str; 2] = ["http://127.0.0.1:9644/metrics", "http://127.0.0.1:9744/metrics"];
 
-/// One line.
+/// One sample of a scrape.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Sample<'a> {
     pub(super) family: &'a str,
-    /// Names and values, as they stand there.
+    /// The label names and values, in their original order.
     pub(super) labels: Vec<(&'a str, Cow<'a, str>)>,
     pub(super) value: f64,
 }
 
 impl Sample<'_> {
-    /// The value of a label; empty if there is none.
+    /// Returns the value of a label, or an empty string if the label is absent.
     pub(super) fn label(&self, name: &str) -> &str {
         self.labels.iter().find(|(label, _)| *label == name).map_or("", |(_, value)| value)
     }
 }
 
-/// Gets a page by plain HTTP.
+/// Fetches `url` over plain HTTP and returns the response body.
 pub(super) fn read(url: &str) -> Result<String, Failure> {
     let malformed = || Failure::refused(format!("{url} must look like http://host:port/metrics"));
     let (host, path) = url.strip_prefix("http://").and_then(|rest| rest.split_once('/')).ok_or_else(malformed)?;
     let failed = |error: std::io::Error| {
-        Failure::failed(format!("{url} cannot be read: {error}; name the page of each broker with --metrics"))
+        Failure::failed(format!("failed to read {url}: {error}; pass the metrics URL of each broker with --metrics"))
     };
     let address = host.to_socket_addrs().map_err(failed)?.next().ok_or_else(malformed)?;
     let mut stream = TcpStream::connect_timeout(&address, PATIENCE).map_err(failed)?;
@@ -49,11 +49,11 @@ pub(super) fn read(url: &str) -> Result<String, Failure> {
     let answer = String::from_utf8_lossy(&answer);
     match answer.split_once("\r\n\r\n") {
         Some((head, page)) if head.split(' ').nth(1) == Some("200") => Ok(page.to_owned()),
-        _ => Err(Failure::failed(format!("{url} answers: {}", answer.lines().next().unwrap_or("nothing")))),
+        _ => Err(Failure::failed(format!("{url} responded with: {}", answer.lines().next().unwrap_or("nothing")))),
     }
 }
 
-/// The samples of a page. Comments and what is none are passed over.
+/// Returns the samples of a scrape. Comments and malformed lines are skipped.
 pub(super) fn samples(page: &str) -> impl Iterator<Item = Sample<'_>> {
     page.lines().filter(|line| !line.starts_with('#')).filter_map(sample)
 }
@@ -71,7 +71,7 @@ fn sample(line: &str) -> Option<Sample<'_>> {
         }
         rest = &inside[1..];
     }
-    // A time may follow.
+    // The value may be followed by a timestamp.
     let value = rest.split_whitespace().next()?.parse().ok()?;
     Some(Sample { family, labels, value })
 }
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_come_back_as_they_were_whatever_is_in_them() {
+    fn label_values_are_unescaped() {
         let page = "# HELP a text{b=\"c\"} 1\n\
             plain 2\n\
             a_total{client_id=\"a\\\"b\\\\\",topic=\"x} 1\\ny\"} 1.5e3 1700000000\n\

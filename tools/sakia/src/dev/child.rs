@@ -1,7 +1,8 @@
-//! One process of the cluster as a child: started, watched, stopped.
+//! Starts, monitors and stops one process of the development cluster.
 //!
-//! Its standard input is a pipe that we hold: closing it asks for a clean stop, and the system closes it when we die in
-//! whatever way. It has a process group of its own, so that Ctrl-C reaches us alone and the order of stopping is ours.
+//! The child's standard input is a pipe that this process holds. Closing it requests a clean shutdown, and the kernel
+//! closes it however this process dies. The child has its own process group, so Ctrl-C reaches only the parent, which
+//! then controls the shutdown order.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -14,13 +15,13 @@ use super::layout::{ACCESS_KEY, Layout, Member, SECRET_KEY};
 use crate::failure::Failure;
 use crate::properties;
 
-/// Bytes of a log's end that are shown when its process did not start.
+/// The number of bytes read from the end of a log when its process fails to start.
 const TAIL_BYTES: u64 = 2000;
 
 pub(super) struct Process {
     pub(super) member: Member,
     child: Child,
-    /// How it ended, once it did.
+    /// The exit status, once the process has exited.
     ended: Option<ExitStatus>,
 }
 
@@ -32,7 +33,7 @@ impl Process {
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
         match member {
             Member::Bucket => {
-                // Below what was named, which may hold other things.
+                // Use a subdirectory, because the given directory may contain other files.
                 let folder = arguments.bucket_data.as_ref().map(|named| named.join("sakia-bucket"));
                 command.arg("bucket").arg("--data").arg(folder.unwrap_or_else(|| layout.folder(member)));
                 command.args(["--port", &layout.port(member).to_string()]);
@@ -44,7 +45,8 @@ impl Process {
             }
         }
         command.args(["--input", "watched"]);
-        // The files say it all; a variable meant for another broker must not change them.
+        // The generated config files are complete. Environment variables meant for another broker must not override
+        // them.
         for (variable, _) in std::env::vars_os() {
             let text = variable.to_string_lossy();
             if (text.starts_with("KAFKA_") || text.starts_with("SAKIA_")) && properties::is_setting(&text) {
@@ -62,7 +64,7 @@ impl Process {
         self.child.id()
     }
 
-    /// How it ended, the first time that it is seen to have ended.
+    /// Returns the exit status the first time that the process is found to have exited.
     pub(super) fn newly_ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_some() {
             return None;
@@ -76,31 +78,31 @@ impl Process {
         self.ended.is_some()
     }
 
-    /// Asks for a clean stop. Returns at once.
+    /// Requests a clean shutdown without waiting for it.
     pub(super) fn ask_to_stop(&mut self) {
         drop(self.child.stdin.take());
     }
 
-    /// Ends it as `kill -9` does and waits for that.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(super) fn kill(&mut self) {
         if !self.has_ended() {
-            // Errors mean that it has just ended by itself.
+            // An error means that the process has just exited on its own.
             let _ = self.child.kill();
             self.ended = self.child.wait().ok();
         }
     }
 }
 
-/// `was killed by signal 9`, `ended with exit code 2`.
+/// Describes an exit status, for example "was killed by signal 9".
 pub(super) fn describe(status: ExitStatus) -> String {
     match (status.signal(), status.code()) {
         (Some(signal), _) => format!("was killed by signal {signal}"),
-        (None, Some(code)) => format!("ended with exit code {code}"),
-        (None, None) => "ended".to_owned(),
+        (None, Some(code)) => format!("exited with code {code}"),
+        (None, None) => "exited".to_owned(),
     }
 }
 
-/// The last lines of a log.
+/// Returns the last lines of a log file.
 pub(super) fn tail(log: &Path) -> String {
     let read = || -> std::io::Result<String> {
         let mut file = File::open(log)?;

@@ -1,6 +1,6 @@
-//! The data folder of `sakia dev`: whose it is, who runs in it, and what a fresh start deletes.
+//! Claims, locks and resets the data directory of `sakia dev`.
 //!
-//! Invariant: nothing is written to or deleted from a folder that holds things of somebody else.
+//! Nothing is ever written to or deleted from a directory that contains files that `sakia dev` did not create.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
@@ -9,17 +9,18 @@ use std::path::Path;
 use super::layout::{Layout, Member};
 use crate::failure::Failure;
 
-/// What `dev.lock` holds in a folder that `sakia dev` has made its own.
-const MARK: &str = "this folder belongs to `sakia dev`; --fresh deletes what it keeps here\n";
+/// The content of `dev.lock`, which marks a directory as owned by `sakia dev`.
+const MARK: &str = "this directory belongs to `sakia dev`; --fresh deletes the cluster's data\n";
 
-/// One owner of the folder at a time, until the file is dropped.
+/// Claims the data directory and locks it until the returned file is dropped.
 pub(super) fn take(layout: &Layout) -> Result<File, Failure> {
     let folder = layout.data.display();
-    let refused = |error: io::Error| Failure::refused(format!("data folder {folder}: {error}"));
+    let refused = |error: io::Error| Failure::refused(format!("data directory {folder}: {error}"));
     fs::create_dir_all(&layout.data).map_err(refused)?;
     if !is_ours(layout).map_err(refused)? {
         return Err(Failure::refused(format!(
-            "{folder} holds things that `sakia dev` did not make; name a new or an empty folder with --data"
+            "{folder} contains files that `sakia dev` did not create; pass a new or empty directory with \
+                 --data"
         )));
     }
     let path = layout.lock_file();
@@ -27,13 +28,14 @@ pub(super) fn take(layout: &Layout) -> Result<File, Failure> {
     match lock.try_lock() {
         Ok(()) => lock.write_all(MARK.as_bytes()).map(|()| lock).map_err(refused),
         Err(TryLockError::WouldBlock) => {
-            Err(Failure::refused(format!("another `sakia dev` runs with data folder {folder}")))
+            Err(Failure::refused(format!("another `sakia dev` is running with data directory {folder}")))
         }
         Err(TryLockError::Error(error)) => Err(refused(error)),
     }
 }
 
-/// Marked, or empty. Earlier versions left no mark, but the lock and the controller's settings side by side.
+/// Returns whether the directory is marked or empty. A directory with both the lock file and the controller's config
+/// file also counts, because earlier versions wrote no marker or a different one.
 fn is_ours(layout: &Layout) -> io::Result<bool> {
     let lock = layout.lock_file();
     if fs::read(&lock).is_ok_and(|bytes| bytes == MARK.as_bytes()) {
@@ -50,7 +52,7 @@ fn is_ours(layout: &Layout) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Deletes what earlier runs kept, and nothing else.
+/// Deletes the files that earlier runs created, and nothing else.
 pub(super) fn start_anew(layout: &Layout) -> Result<(), Failure> {
     let refused =
         |path: &Path, error: io::Error| Failure::refused(format!("cannot delete {}: {error}", path.display()));

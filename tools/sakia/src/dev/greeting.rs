@@ -1,4 +1,4 @@
-//! What `sakia dev` tells the person: what runs where, how fast the bucket is, lines to paste. Pure.
+//! The banner that `sakia dev` prints: the processes and their ports, the bucket latency, and example commands.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use super::layout::{Layout, Member, PORT_BASE};
 use super::round_trip::{OBJECT_BYTES, RoundTrip};
 
-/// The whole text; its last line is `ready`.
+/// Returns the banner. Its last line is `ready`, which scripts wait for.
 pub(super) fn text(layout: &Layout, pids: &[(Member, u32)], round_trip: RoundTrip) -> String {
     let mut out = String::new();
     let (put, get) = (millis(round_trip.put), millis(round_trip.get));
     let _ = writeln!(out, "I/O       io_uring with direct I/O, one shard per broker, threads not pinned");
-    let _ = writeln!(out, "bucket    PUT {put} ms + GET {get} ms for {} KB, as measured now", OBJECT_BYTES / 1000);
+    let _ = writeln!(out, "bucket    PUT {put} ms + GET {get} ms for {} KB, measured at startup", OBJECT_BYTES / 1000);
     let _ = writeln!(out, "data      {}  (logs in {})", layout.data.display(), layout.logs().display());
     for (member, pid) in pids {
         let zone = member.zone().unwrap_or_else(|| "–".to_owned());
@@ -27,7 +27,7 @@ pub(super) fn text(layout: &Layout, pids: &[(Member, u32)], round_trip: RoundTri
     let _ = write!(
         out,
         "
-to paste into another terminal:
+try these in another terminal:
   echo 'hello from Sakia' | kcat -b {first},{second} -P -t hello
   kcat -b {first},{second} -C -t hello -o beginning -e
   kcat -b {second} -C -t hello -o beginning -e -X client.rack=az2      # read in zone az2
@@ -42,7 +42,7 @@ ready
     out
 }
 
-/// The command that starts a killed process again.
+/// Returns the command that restarts a killed process.
 pub(super) fn restart_line(layout: &Layout, node: u16) -> String {
     let base = if layout.port_base == PORT_BASE { String::new() } else { format!(" --port-base {}", layout.port_base) };
     format!("cargo run --release -- dev --restart {node} --data {}{base}", layout.data.display())
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_to_paste_is_there() {
+    fn banner_contains_the_example_commands() {
         let layout = Layout { data: "/d".into(), port_base: PORT_BASE, partitions: 3 };
         let round_trip = RoundTrip { put: Duration::from_micros(5_449), get: Duration::from_micros(4_050) };
         let text = text(&layout, &[(Member::Bucket, 7), (Member::Broker(1), 8)], round_trip);

@@ -1,4 +1,4 @@
-//! What `sakia dev` runs and where: processes, ports, folders, settings. Pure.
+//! The processes, ports, directories and configs of `sakia dev`.
 //!
 //! | process | node.id | zone | Kafka | controller | HTTP |
 //! | --- | --- | --- | --- | --- | --- |
@@ -7,7 +7,7 @@
 //! | controller | 3 | az3 | | 9093 | 9844 |
 //! | bucket | | | | | 9000 |
 //!
-//! All ports count from one base (9000), so that tests run several clusters side by side.
+//! All ports are offsets from one base port (9000), so that tests can run several clusters side by side.
 
 use std::path::PathBuf;
 
@@ -17,7 +17,7 @@ use crate::properties::Properties;
 pub(super) const ACCESS_KEY: &str = "sakia";
 pub(super) const SECRET_KEY: &str = "sakia-secret";
 pub(super) const PORT_BASE: u16 = 9000;
-/// The highest port is this far above the base.
+/// The offset of the highest port from the base port.
 pub(super) const PORT_SPAN: u16 = 844;
 
 /// A process of the cluster.
@@ -29,10 +29,10 @@ pub(super) enum Member {
 }
 
 impl Member {
-    /// In the order in which they start; they stop the other way round.
+    /// All processes in startup order. They stop in reverse order.
     pub(super) const ALL: [Self; 4] = [Self::Bucket, Self::Controller, Self::Broker(1), Self::Broker(2)];
 
-    /// The one with this `node.id`.
+    /// Returns the process with this `node.id`.
     pub(super) fn of_node(node: u16) -> Option<Self> {
         Self::ALL.into_iter().find(|member| member.node() == Some(node))
     }
@@ -53,7 +53,7 @@ impl Member {
         self.node().map(|node| format!("az{node}"))
     }
 
-    /// Of its folder and files.
+    /// Returns the base name of the process's directory and files.
     pub(super) fn file_name(self) -> String {
         match self {
             Self::Bucket => "bucket".to_owned(),
@@ -62,12 +62,12 @@ impl Member {
         }
     }
 
-    /// For people.
+    /// Returns the name used in messages.
     pub(super) fn name(self) -> String {
         self.file_name().replace('-', " ")
     }
 
-    /// Where it is asked for work, above the base.
+    /// Returns the offset of the process's main port from the base port.
     fn port(self) -> u16 {
         match self {
             Self::Bucket => 0,
@@ -81,7 +81,7 @@ impl Member {
     }
 }
 
-/// One cluster on this machine.
+/// The location of one development cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
     pub(super) data: PathBuf,
@@ -127,7 +127,7 @@ impl Layout {
         format!("s3://sakia-wal/dev?endpoint=http://127.0.0.1:{port}&region=us-east-1&path-style=true")
     }
 
-    /// The settings of a broker or controller; the bucket has none.
+    /// Returns the config of a broker or controller. The bucket has none.
     pub(super) fn properties(&self, member: Member) -> Option<Properties> {
         let node = member.node()?;
         let port = self.port(member);
@@ -139,16 +139,16 @@ impl Layout {
         let own = [
             ("process.roles", role.to_owned()),
             ("node.id", node.to_string()),
-            ("broker.rack", member.zone().expect("who has a node.id has a zone")),
+            ("broker.rack", member.zone().expect("every node has a zone")),
             ("listeners", listener),
             ("log.dirs", self.folder(member).display().to_string()),
-            ("http.port", self.http_port(member).expect("who has a node.id has a page").to_string()),
+            ("http.port", self.http_port(member).expect("every node has an HTTP port").to_string()),
         ];
         properties.extend(own.map(|(key, value)| (key.to_owned(), value)));
         Some(properties)
     }
 
-    /// What all of them agree on.
+    /// Returns the configs that all nodes share.
     fn cluster_properties(&self) -> Properties {
         let voters = format!("3@{}", self.address(Member::Controller));
         let (url, partitions) = (self.storage_url(), self.partitions.to_string());
@@ -177,7 +177,7 @@ impl Layout {
         texts.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
     }
 
-    /// Everything below the data folder that a fresh start takes away.
+    /// Returns the paths that `--fresh` deletes.
     pub(super) fn kept_between_runs(&self) -> Vec<PathBuf> {
         let mut paths = vec![self.logs()];
         for member in Member::ALL {
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_those_people_know() {
+    fn default_ports_are_the_conventional_ones() {
         let layout = layout();
         let ports = Member::ALL.map(|member| (layout.port(member), layout.http_port(member)));
         assert_eq!(ports, [(9000, None), (9093, Some(9844)), (9092, Some(9644)), (9192, Some(9744))]);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_accepted_and_none_is_without_effect() {
+    fn generated_configs_are_valid_and_produce_no_warnings() {
         for member in Member::ALL {
             let Some(properties) = layout().properties(member) else { continue };
             let (settings, warnings) = Settings::from_properties(&properties).expect("valid");

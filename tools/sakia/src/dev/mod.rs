@@ -1,9 +1,8 @@
-//! `sakia dev`: a whole cluster on this machine, each process its own, so that one can be killed.
+//! `sakia dev`: runs a complete cluster on this machine. Each node is a separate process, so that it can be killed.
 //!
-//! Reading order: this file (start, watch, stop), `layout` (what runs where), `folder`, `child`, `round_trip`, `greeting`.
-//!
-//! The data folder has one owner at a time: the lock on `dev.lock`. A second terminal that restarts a killed broker
-//! waits for that lock in the background: when it gets it, the owner stops, and so does the broker.
+//! The lock on `dev.lock` gives the data directory one owner at a time. A `sakia dev --restart` in a second terminal
+//! waits for that lock in the background. When it acquires the lock, the owner is shutting down, so it stops its own
+//! process too.
 
 mod child;
 mod folder;
@@ -29,51 +28,51 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::{output, properties, stop};
 
-/// From the start of the processes to a cluster that answers.
+/// The time limit for the cluster to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(60);
-/// Between two looks at processes and ports.
+/// The interval for polling processes and ports.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Each part of stopping; together below 10 s.
+/// The time limits for the stages of shutdown. Together they stay below 10 seconds.
 const BROKERS_STOP_WITHIN: Duration = Duration::from_secs(7);
 const OTHERS_STOP_WITHIN: Duration = Duration::from_secs(1);
-/// One that runs answers sooner, on this machine.
+/// The timeout for detecting a running process. A live local process responds well within it.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
-/// The system takes a moment to close what a killed process had open.
+/// The time limit for the kernel to release the ports of a killed process.
 const PORTS_FREE_WITHIN: Duration = Duration::from_secs(5);
 
 /// Arguments of `sakia dev`.
 #[derive(Args)]
 pub(crate) struct DevArguments {
-    /// Folder of everything that is kept
-    #[arg(long, default_value = "./sakia-dev-data", value_name = "FOLDER")]
+    /// Directory for all data, configs and logs
+    #[arg(long, default_value = "./sakia-dev-data", value_name = "DIR")]
     data: PathBuf,
-    /// Folder of the bucket's objects instead, so that it does not share a disk with the brokers; --fresh leaves it alone
-    #[arg(long, value_name = "FOLDER")]
+    /// Separate directory for the bucket, so that it does not share a disk with the brokers; --fresh does not delete it
+    #[arg(long, value_name = "DIR")]
     bucket_data: Option<PathBuf>,
-    /// Starts anew: what an earlier `sakia dev` kept in its folder is deleted
+    /// Delete the data of earlier runs before starting
     #[arg(long)]
     fresh: bool,
-    /// Starts one killed process again (node.id 1, 2 or 3); from a second terminal
+    /// Restart one killed node (1, 2 or 3) of a running cluster, from a second terminal
     #[arg(long, value_name = "NODE", conflicts_with = "fresh")]
     restart: Option<u16>,
-    /// Partitions of a topic that is created without a number
+    /// Default number of partitions for new topics
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     partitions: u16,
-    /// Least milliseconds of a PUT
+    /// Minimum latency of a PUT request, in milliseconds
     #[arg(long, default_value_t = 5, value_name = "MS")]
     put_latency: u64,
-    /// Least milliseconds of a GET
+    /// Minimum latency of a GET request, in milliseconds
     #[arg(long, default_value_t = 4, value_name = "MS")]
     get_latency: u64,
-    /// Port of the bucket, where the usual ports are taken; all others lie up to 844 above it
+    /// Base port, which the bucket listens on; the other ports are up to 844 above it
     #[arg(long, value_name = "PORT", default_value_t = PORT_BASE, value_parser = clap::value_parser!(u16).range(1024..=i64::from(u16::MAX - PORT_SPAN)))]
     port_base: u16,
-    /// A setting for controller and brokers, whose files are written anew at each start; may be repeated
+    /// Override a config of the controller and the brokers for this run; may be repeated
     #[arg(long = "override", value_name = "KEY=VALUE")]
     overrides: Vec<String>,
 }
 
-/// Runs until Ctrl-C.
+/// Runs the cluster, or one restarted process, until Ctrl-C.
 pub(crate) fn run(arguments: &DevArguments) -> Result<(), Failure> {
     let data = absolute(&arguments.data)?;
     let layout = Layout { data, port_base: arguments.port_base, partitions: arguments.partitions };
@@ -87,11 +86,11 @@ fn absolute(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|error| Failure::refused(format!("{}: {error}", path.display())))
 }
 
-/// What the main thread is told; processes are looked at in between.
+/// An event that ends the main loop.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Word {
     Stop,
-    /// The owner of the data folder ends; told to a second terminal only.
+    /// The owner of the data directory is shutting down. Only `--restart` receives this.
     OwnerEnded,
 }
 
@@ -103,7 +102,7 @@ fn whole_cluster(layout: &Layout, arguments: &DevArguments) -> Result<(), Failur
         .iter()
         .try_for_each(|member| ports_are_free(layout, *member))
         .map_err(|why| Failure::refused(format!("{why}; --port-base moves all ports of this cluster")))?;
-    // Last: what refuses the start must not have cost the data.
+    // Delete data last, so that a start that fails its checks loses nothing.
     if arguments.fresh {
         folder::start_anew(layout)?;
     }
@@ -117,7 +116,7 @@ fn whole_cluster(layout: &Layout, arguments: &DevArguments) -> Result<(), Failur
     output::write("starting a bucket, a controller in az3 and brokers in az1 and az2\n")?;
     let mut processes = Vec::new();
     let result = live(&mut processes, layout, arguments, &words);
-    // Tells a second terminal that it is over, before the brokers lose their controller.
+    // Release the lock now, so that a restarted broker stops while the controller is still running.
     drop(lock);
     let stopped = stop_all(&mut processes, layout);
     result.and(stopped)
@@ -148,9 +147,7 @@ fn ports_are_free(layout: &Layout, member: Member) -> Result<(), Failure> {
             let name = member.name();
             return Err(Failure::refused(match error.kind() {
                 std::io::ErrorKind::AddrInUse => {
-                    format!(
-                        "port {port} is in use: {name} still runs and is to be ended first, or another process has it"
-                    )
+                    format!("port {port} is in use, by a running {name} or by another process")
                 }
                 _ => format!("cannot listen on port {port} ({name}): {error}"),
             }));
@@ -159,7 +156,7 @@ fn ports_are_free(layout: &Layout, member: Member) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Path and text of each, found valid.
+/// Generates and validates the config files. Returns the path and content of each.
 fn property_files(layout: &Layout, overrides: &[String]) -> Result<Vec<(PathBuf, String)>, Failure> {
     let mut files = Vec::new();
     for member in Member::ALL {
@@ -177,7 +174,7 @@ enum Ready {
     Stopped,
 }
 
-/// Waits until both brokers say that both live. A process that ends on the way ends it all, with its last lines.
+/// Waits until each broker reports both brokers as alive. Fails if a process exits in the meantime.
 fn wait_until_ready(processes: &mut [Process], layout: &Layout, words: &Receiver<Word>) -> Result<Ready, Failure> {
     let deadline = Instant::now() + READY_WITHIN;
     let brokers: Vec<Member> = Member::ALL.into_iter().filter(|member| member.is_broker()).collect();
@@ -199,20 +196,20 @@ fn wait_until_ready(processes: &mut [Process], layout: &Layout, words: &Receiver
     Ok(Ready::Yes)
 }
 
-/// Fails with its last lines if a process has ended.
+/// Returns an error with the end of the process's log if it has exited.
 fn must_run(process: &mut Process, layout: &Layout) -> Result<(), Failure> {
     let Some(status) = process.newly_ended() else { return Ok(()) };
     let tail = child::tail(&layout.log_file(process.member));
     Err(Failure::failed(format!("{} {}:\n{tail}", process.member.name(), child::describe(status))))
 }
 
-/// How many brokers this one says are alive.
+/// Returns the number of live brokers that `broker` reports.
 fn live_brokers(layout: &Layout, broker: Member) -> Option<usize> {
     let mut client = Client::connect_within(&layout.address(broker), Duration::from_secs(1)).ok()?;
     client.metadata(Some(&[])).ok().map(|answer| answer.brokers.len())
 }
 
-/// Until Ctrl-C. A process that ends meanwhile is told, not restarted.
+/// Waits for Ctrl-C. Processes that exit in the meantime are reported but not restarted.
 fn watch(processes: &mut [Process], layout: &Layout, words: &Receiver<Word>) -> Result<(), Failure> {
     loop {
         match words.recv_timeout(LOOK_EVERY) {
@@ -223,15 +220,15 @@ fn watch(processes: &mut [Process], layout: &Layout, words: &Receiver<Word>) -> 
             let Some(status) = process.newly_ended() else { continue };
             let (name, how) = (process.member.name(), child::describe(status));
             let again = match process.member.node() {
-                Some(node) => format!("; start it again: {}", greeting::restart_line(layout, node)),
-                None => "; stop and start `sakia dev` again".to_owned(),
+                Some(node) => format!("; restart it with: {}", greeting::restart_line(layout, node)),
+                None => "; restart `sakia dev`".to_owned(),
             };
             output::write(&format!("{name} (pid {}) {how}{again}\n", process.id()))?;
         }
     }
 }
 
-/// Brokers first, while controller and bucket still answer; then those.
+/// Stops the brokers while the controller and the bucket are still available, and then stops those two.
 fn stop_all(processes: &mut [Process], layout: &Layout) -> Result<(), Failure> {
     let _ = output::write("\nstopping\n");
     let mut late = Vec::new();
@@ -249,7 +246,7 @@ fn stop_all(processes: &mut [Process], layout: &Layout) -> Result<(), Failure> {
     Err(Failure::failed(format!("{} did not stop in time and was killed; the next start recovers", late.join(", "))))
 }
 
-/// Asks the chosen ones to stop and waits; gives the names of those that had to be killed.
+/// Asks the selected processes to stop and waits for them. Returns the names of those that had to be killed.
 fn stop_some(processes: &mut [Process], chosen: impl Fn(&Process) -> bool, within: Duration) -> Vec<String> {
     let deadline = Instant::now() + within;
     let mut chosen: Vec<&mut Process> = processes.iter_mut().filter(|process| chosen(process)).collect();
@@ -265,33 +262,34 @@ fn stop_some(processes: &mut [Process], chosen: impl Fn(&Process) -> bool, withi
     late.collect()
 }
 
-/// What a second terminal restarted stops by itself; its ports say when.
+/// Waits for processes that a second terminal restarted. They stop on their own, and their ports show when.
 fn wait_for_restarted(layout: &Layout, chosen: impl Fn(Member) -> bool, until: Instant) {
     let members: Vec<Member> = Member::ALL.into_iter().filter(|member| chosen(*member)).collect();
     wait_for_ports(layout, &members, until);
 }
 
-/// Waits until nobody listens on the ports of these any more, or the time is over.
+/// Waits until the ports of these processes are free, or until the deadline.
 fn wait_for_ports(layout: &Layout, members: &[Member], until: Instant) {
     while members.iter().any(|member| ports_are_free(layout, *member).is_err()) && Instant::now() < until {
         thread::sleep(LOOK_EVERY);
     }
 }
 
-/// The second terminal: one process again, with the files of the first start.
+/// Restarts one process with the config file of the running cluster.
 fn restart(node: u16, layout: &Layout, arguments: &DevArguments) -> Result<(), Failure> {
     let member = Member::of_node(node).ok_or_else(|| {
-        Failure::refused(format!("--restart {node}: there are nodes 1, 2 (brokers) and 3 (controller)"))
+        Failure::refused(format!("--restart {node}: the nodes are 1 and 2 (brokers) and 3 (controller)"))
     })?;
     if !layout.properties_file(member).exists() {
         let folder = layout.data.display();
         return Err(Failure::refused(format!(
-            "{folder} has no files of a `sakia dev`; name the folder of the one that runs with --data, or start one without --restart"
+            "{folder} is not a `sakia dev` directory; pass the running cluster's directory with --data, or \
+                 omit --restart"
         )));
     }
     if Client::connect_within(&layout.address(member), ANSWERS_WITHIN).is_ok() {
         let (name, port) = (member.name(), layout.port(member));
-        return Err(Failure::refused(format!("{name} runs and answers on port {port}; end it first")));
+        return Err(Failure::refused(format!("{name} is still running on port {port}; stop it first")));
     }
     wait_for_ports(layout, &[member], Instant::now() + PORTS_FREE_WITHIN);
     ports_are_free(layout, member)?;
@@ -300,10 +298,10 @@ fn restart(node: u16, layout: &Layout, arguments: &DevArguments) -> Result<(), F
     stop_with_owner(layout, heard)?;
     let mut processes = vec![Process::start(member, layout, arguments)?];
     let (name, pid) = (member.name(), processes[0].id());
-    output::write(&format!("{name} runs again, pid {pid}; Ctrl-C here or in the first terminal stops it\n"))?;
+    output::write(&format!("{name} restarted, pid {pid}; Ctrl-C here or in the first terminal stops it\n"))?;
     let result = watch_one(&mut processes[0], layout, &words);
     if matches!(result, Ok(Word::OwnerEnded)) && member == Member::Controller {
-        // Brokers need it to hand over what they lead.
+        // The brokers need the controller to transfer their leaderships.
         let brokers: Vec<Member> = Member::ALL.into_iter().filter(|member| member.is_broker()).collect();
         wait_for_ports(layout, &brokers, Instant::now() + BROKERS_STOP_WITHIN);
     }
@@ -315,17 +313,17 @@ fn restart(node: u16, layout: &Layout, arguments: &DevArguments) -> Result<(), F
     }
 }
 
-/// Says to stop when the owner of the folder does.
+/// Sends an event when the owner of the data directory shuts down.
 fn stop_with_owner(layout: &Layout, heard: mpsc::Sender<Word>) -> Result<(), Failure> {
     let lock = File::open(layout.lock_file()).map_err(Failure::refused)?;
     match lock.try_lock_shared() {
         Err(TryLockError::WouldBlock) => {}
-        _ => return Err(Failure::refused("the first terminal's `sakia dev` has ended; start it without --restart")),
+        _ => return Err(Failure::refused("the first terminal's `sakia dev` has exited; start it without --restart")),
     }
     thread::Builder::new()
         .name("owner".to_owned())
         .spawn(move || {
-            // An error ends the wait as well: without a lock there is no owner.
+            // An error also ends the wait, because there can be no owner without the lock.
             let _ = lock.lock_shared();
             let _ = heard.send(Word::OwnerEnded);
         })
@@ -333,7 +331,7 @@ fn stop_with_owner(layout: &Layout, heard: mpsc::Sender<Word>) -> Result<(), Fai
     Ok(())
 }
 
-/// Until somebody says to stop.
+/// Waits for a stop event. Fails if the process exits first.
 fn watch_one(process: &mut Process, layout: &Layout, words: &Receiver<Word>) -> Result<Word, Failure> {
     loop {
         match words.recv_timeout(LOOK_EVERY) {

@@ -1,4 +1,4 @@
-//! How long the bucket takes for an object of usual size, seen through the client that the brokers use.
+//! Measures the bucket's PUT and GET latency for a typical object, using the same client as the brokers.
 
 use std::time::Duration;
 
@@ -14,24 +14,24 @@ use super::layout::{ACCESS_KEY, SECRET_KEY};
 use crate::failure::Failure;
 use crate::store;
 
-/// Size of the probe: a combined object at medium load.
+/// The size of the probe object, which matches a WAL object under medium load.
 pub(super) const OBJECT_BYTES: usize = 400_000;
-/// The first one opens the connection and is not counted.
+/// The number of probes. The first one opens the connection and is not counted.
 const ROUNDS: usize = 6;
 
-/// Medians.
+/// The latencies of one PUT and one GET.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RoundTrip {
     pub(super) put: Duration,
     pub(super) get: Duration,
 }
 
-/// Writes, reads and deletes an object a few times.
+/// Writes, reads and deletes an object several times, and returns the median latencies.
 pub(super) fn measure(url: &str) -> Result<RoundTrip, Failure> {
     let credentials =
         S3Credentials { access_key: ACCESS_KEY.to_owned(), secret_key: SECRET_KEY.to_owned(), session_token: None };
     let StorageUrl::S3(url) = StorageUrl::parse(url).map_err(Failure::failed)? else {
-        unreachable!("the bucket of dev speaks S3");
+        unreachable!("the development bucket has an S3 URL");
     };
     let bucket = store::open_s3(url, 1, credentials)?;
     let rounds = store::on_a_shard(move || async move {
@@ -41,7 +41,7 @@ pub(super) fn measure(url: &str) -> Result<RoundTrip, Failure> {
         }
         Ok::<_, StoreError>(rounds)
     })?;
-    let rounds = rounds.map_err(|error| Failure::failed(format!("the bucket does not answer: {error}")))?;
+    let rounds = rounds.map_err(|error| Failure::failed(format!("the bucket is not responding: {error}")))?;
     let median = |one: fn(&RoundTrip) -> Duration| {
         let mut times: Vec<Duration> = rounds.iter().skip(1).map(one).collect();
         times.sort_unstable();

@@ -1,9 +1,11 @@
-//! What the slow store holds, beside what brokers know of it.
+//! Compares the objects in tiered storage with the remote segment metadata.
 //!
-//! Path: all names there → the partitions that they belong to, also those of which nobody knows a segment → for each, object by object, what
-//! differs. Of a topic that is gone brokers delete everything once it is old (`engine/src/shard/tier_sweep.rs`): one difference tells of all.
+//! The inspection lists all objects, groups them by partition, and reports each object that is missing, corrupt or
+//! unexpected. A deleted topic is reported as one difference per partition, because brokers eventually delete all of
+//! its objects.
 //!
-//! Cost: two listings, and one small GET for each segment. With their records: another one, and a GET for each 4 MiB.
+//! It costs two listings and one small GET per segment. `--read-records` adds another GET per segment and one per 4
+//! MiB.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,44 +27,45 @@ use super::{Cluster, Tier, name_of, since_1970};
 use crate::failure::Failure;
 use crate::store::{on_a_shard, open};
 
-/// A copy may be under way of which nobody has heard yet.
+/// The age after which an object without finished metadata counts as abandoned. A younger one may belong to an upload
+/// in progress.
 pub(super) const LEFT_FOR: Duration = Duration::from_hours(1);
 
-/// Which store, and how closely it is looked at.
+/// The arguments that select the store and the depth of the inspection.
 #[derive(Args)]
 pub(super) struct StoreArguments {
-    /// The slow store, as `remote.log.storage.url` has it
+    /// URL of tiered storage, as in `remote.log.storage.url`
     #[arg(value_name = "URL")]
     pub(super) url: String,
-    /// Reads all records there as well, and compares them with their checksums: each byte is sent, and paid for
+    /// Also download all records and verify their checksums; this incurs transfer costs
     #[arg(long)]
     pub(super) read_records: bool,
 }
 
-/// Something in the store that is not as brokers take it for.
+/// A mismatch between the object store and the remote segment metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Difference {
     pub(super) key: PartitionKey,
-    /// Of the partition, for people.
+    /// The display name of the partition.
     pub(super) partition: String,
-    /// Its name; or, of what is `Forgotten`, what all names begin with.
+    /// The key of the object, or the partition's prefix for `DeletedTopic`.
     pub(super) object: ObjectKey,
     pub(super) what: What,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum What {
-    /// Of a finished segment: its records cannot be read.
+    /// An object of a finished segment is missing, so its records cannot be read.
     Missing { segment: Uuid },
-    /// The same.
+    /// An object of a finished segment is corrupt, so its records cannot be read.
     Damaged { segment: Uuid },
-    /// Of a finished segment, that by which its records are found: they are there, and cannot be read.
+    /// The manifest of a finished segment is missing or corrupt. Its records exist but cannot be located.
     Unindexed { segment: Uuid },
-    /// Of a copy or a deletion that is under way, or was left: its leader ends that.
+    /// The object belongs to an upload or deletion that has not finished. The leader cleans it up.
     Unfinished { segment: Uuid, age: Duration },
-    /// Of no segment that anybody knows.
+    /// The object belongs to no known segment.
     Left { segment: Option<Uuid>, age: Duration },
-    /// Everything of a partition whose topic is gone. The age is that of the newest object.
+    /// The remaining objects of a partition of a deleted topic. The age is that of the newest object.
     Forgotten { objects: usize, bytes: u64, age: Duration },
 }
 
@@ -70,16 +73,17 @@ impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} ", self.partition, self.object)?;
         match self.what {
-            What::Missing { .. } => f.write_str("is missing or has another length"),
-            What::Damaged { .. } => f.write_str("is damaged"),
-            What::Unindexed { .. } => f.write_str("is missing or damaged; the records that are found by it are there"),
+            What::Missing { .. } => f.write_str("is missing or has the wrong length"),
+            What::Damaged { .. } => f.write_str("is corrupt"),
+            What::Unindexed { .. } => f.write_str("is missing or corrupt; the records that it indexes still exist"),
             What::Unfinished { age, .. } => {
-                write!(f, "belongs to a copy or a deletion that did not end; it was written {} ago", in_words(age))
+                write!(f, "belongs to an unfinished upload or deletion, and was written {} ago", in_words(age))
             }
             What::Left { age, .. } => write!(f, "belongs to no segment, and was written {} ago", in_words(age)),
             What::Forgotten { objects, bytes, age } => write!(
                 f,
-                "is left of a topic that is gone: {objects} objects, {} MiB, the last written {} ago; brokers delete them after a week",
+                "remains from a deleted topic: {objects} objects, {} MiB, the last written {} ago; brokers \
+                     delete them after a week",
                 bytes >> 20,
                 in_words(age)
             ),
@@ -94,12 +98,12 @@ fn in_words(age: Duration) -> String {
     }
 }
 
-/// What is known of a partition, as another thread may have it.
+/// The segment metadata of a partition, in a form that can be sent to another thread.
 struct Known {
     key: PartitionKey,
     partition: String,
     finished: Vec<Tiered>,
-    /// Those that are not finished, too.
+    /// The ids of all segments, including unfinished ones.
     ids: BTreeSet<Uuid>,
 }
 
@@ -114,8 +118,8 @@ impl Known {
     }
 }
 
-/// Everything in the store that differs from what brokers know. Partitions join the cluster's of which no segment is known, and which have
-/// something there all the same: where their logs begin is not asked yet.
+/// Returns all differences between the store and the metadata. Partitions that have objects but no known segment are
+/// added to `cluster`, without their log start offsets.
 pub(super) fn look_at_store(arguments: &StoreArguments, cluster: &mut Cluster) -> Result<Vec<Difference>, Failure> {
     let opened = open(&arguments.url)?;
     let space = TierSpace::new(&opened.prefix, &cluster.id);
@@ -134,7 +138,8 @@ pub(super) fn look_at_store(arguments: &StoreArguments, cluster: &mut Cluster) -
     }
     let known: Vec<Known> = cluster.tiers.iter().map(Known::new).collect();
     if is_another_store(&known, &there) {
-        let why = "no segment that brokers know is there: is this remote.log.storage.url, with its prefix?";
+        let why = "the store contains none of the known segments; check that the URL equals remote.log.storage.url, \
+             including its prefix";
         return Err(Failure::refused(why));
     }
     let (store, reads_records) = (opened.store, arguments.read_records);
@@ -147,7 +152,7 @@ pub(super) fn look_at_store(arguments: &StoreArguments, cluster: &mut Cluster) -
         for (key, topic) in &forgotten {
             differences.extend(look.at_forgotten(*key, topic).await?);
         }
-        // Last, as it may take hours: what brokers know is old by then.
+        // Read the records last, because it can take hours and the metadata is stale by then.
         for known in known.iter().filter(|_| reads_records) {
             differences.extend(look.at_records(known).await?);
         }
@@ -155,7 +160,8 @@ pub(super) fn look_at_store(arguments: &StoreArguments, cluster: &mut Cluster) -
     })
 }
 
-/// Those that stand by what brokers know now: segments and topics come and go while their store is looked at, which took so long.
+/// Keeps the differences that still hold according to the latest metadata. Segments and topics may have been created or
+/// deleted during the inspection, which took `elapsed`.
 pub(super) fn still(differences: Vec<Difference>, latest: &Cluster, looked_for: Duration) -> Vec<Difference> {
     let tiers: BTreeMap<PartitionKey, &TierIndex> = latest.tiers.iter().map(|tier| (tier.key, &tier.index)).collect();
     let finished: BTreeSet<Uuid> =
@@ -168,7 +174,7 @@ pub(super) fn still(differences: Vec<Difference>, latest: &Cluster, looked_for: 
             What::Missing { segment } | What::Damaged { segment } | What::Unindexed { segment } => {
                 finished.contains(&segment)
             }
-            // Its objects may be old: of a segment that is deleted just now they are.
+            // The objects' age says nothing, because a segment whose deletion has just begun has old objects.
             What::Unfinished { segment, .. } => {
                 let is_left = |told| now.saturating_sub(told) >= LEFT_FOR;
                 !finished.contains(&segment) && since(segment).is_some_and(is_left)
@@ -180,23 +186,23 @@ pub(super) fn still(differences: Vec<Difference>, latest: &Cluster, looked_for: 
     differences.into_iter().filter(stands).collect()
 }
 
-/// Whether nothing is there of any partition that has segments. All of them would seem to be missing, and leaders would delete them in their own
-/// store.
+/// Returns whether the store has no object of any partition with segments. In that case the URL is probably wrong, and
+/// a repair would make the leaders delete intact segments from the real store.
 fn is_another_store(known: &[Known], there: &BTreeSet<PartitionKey>) -> bool {
     let mut copied = known.iter().filter(|known| !known.finished.is_empty()).peekable();
     copied.peek().is_some() && copied.all(|known| !there.contains(&known.key))
 }
 
-/// Has a shard of its own ask the store.
+/// Runs requests to the store on a temporary shard.
 fn ask<T, F>(make: impl FnOnce() -> F + Send + 'static) -> Result<T, Failure>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, StoreError>> + 'static,
 {
-    on_a_shard(make)?.map_err(|error| Failure::failed(format!("the slow store cannot be read: {error}")))
+    on_a_shard(make)?.map_err(|error| Failure::failed(format!("failed to read tiered storage: {error}")))
 }
 
-/// Partitions that have something there.
+/// Returns the partitions that have objects in the store.
 async fn partitions_there(store: &dyn ObjectStore, space: &TierSpace) -> Result<BTreeSet<PartitionKey>, StoreError> {
     let (mut found, mut pages) = (BTreeSet::new(), Pages::new(store, space.root()));
     while let Some(page) = patiently(async || pages.next().await).await? {
@@ -205,12 +211,12 @@ async fn partitions_there(store: &dyn ObjectStore, space: &TierSpace) -> Result<
     Ok(found)
 }
 
-/// Everything whose name begins so. One answer that does not come is not to end a look that takes hours.
+/// Lists all objects with a prefix. Retries keep one failed request from aborting an inspection that takes hours.
 async fn list(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<ListedObject>, StoreError> {
     patiently(async || list_all(store, prefix).await).await
 }
 
-/// The store, as it is looked at.
+/// Inspects the objects of one cluster in tiered storage.
 struct Look {
     store: Rc<dyn ObjectStore>,
     space: TierSpace,
@@ -237,7 +243,7 @@ impl Look {
         Ok(differences)
     }
 
-    /// What is not as it was written, of a segment that brokers read.
+    /// Checks that the manifest and the parts of a finished segment exist and have the right lengths.
     async fn at_segment(
         &self,
         key: &PartitionKey,
@@ -272,7 +278,7 @@ impl Look {
         parts.map(|(number, part)| (self.space.part(key, &tiered.segment, number), part)).collect()
     }
 
-    /// Parts whose records are others than those that were written. What else is wrong with a segment `at_partition` tells.
+    /// Returns the parts whose checksums do not match. `check_partition` reports all other problems.
     async fn at_records(&self, known: &Known) -> Result<Vec<Difference>, StoreError> {
         let mut differences = Vec::new();
         for tiered in &known.finished {
@@ -294,7 +300,7 @@ impl Look {
         Ok(differences)
     }
 
-    /// All that is left of a partition whose topic is gone.
+    /// Summarizes the remaining objects of a partition of a deleted topic.
     async fn at_forgotten(&self, key: PartitionKey, topic: &str) -> Result<Option<Difference>, StoreError> {
         let prefix = self.space.partition_prefix(&key);
         let listed = list(&*self.store, &prefix).await?;
@@ -308,7 +314,8 @@ impl Look {
     }
 }
 
-/// So many bytes of an object. `None`: it went since it was listed, as old segments do, or is shorter, which the listing has shown.
+/// Reads the first `length` bytes of an object. Returns `None` if the object was deleted after the listing, or is too
+/// short, which the listing already shows.
 async fn read(store: &dyn ObjectStore, name: &ObjectKey, length: u32) -> Result<Option<Bytes>, StoreError> {
     match patiently(async || store.get(name, 0..u64::from(length)).await).await {
         Ok(bytes) => Ok(Some(bytes)),
@@ -321,7 +328,7 @@ async fn is_right(store: Rc<dyn ObjectStore>, name: ObjectKey, part: Part) -> Re
     Ok(read(&*store, &name, part.length).await?.is_none_or(|bytes| part.holds(&bytes)))
 }
 
-/// By the store's clock, which may be ahead.
+/// Returns the age of an object. The store's clock may be ahead, so negative ages become zero.
 fn age_of(modified_ms: i64) -> Duration {
     Duration::from_millis(u64::try_from(wall_clock_ms() - modified_ms).unwrap_or_default())
 }
@@ -337,7 +344,7 @@ mod tests {
     use super::*;
 
     const RECORDS: &[u8] = b"123456789";
-    /// What the definition of CRC-32C gives for them.
+    /// The standard CRC-32C check value, which is the checksum of `RECORDS`.
     const CRC: u32 = 0xe306_9283;
     const DAY: Duration = Duration::from_hours(24);
 
@@ -345,7 +352,7 @@ mod tests {
         Uuid::from_bytes([number; 16])
     }
 
-    /// A segment of two parts, as brokers know it.
+    /// Returns the metadata and the manifest of a segment with two parts.
     fn segment() -> (Known, Contents) {
         let part = |next| Part { next: Offset::new(next), length: 9, crc32c: CRC, max_timestamp_ms: -1 };
         let (epochs, producers) = (Vec::new(), Bytes::new());
@@ -367,18 +374,18 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_has_nothing_of_any_segment_is_another_one() {
+    fn store_without_any_known_segment_is_the_wrong_store() {
         let (known, _) = segment();
         let other = PartitionKey { partition: PartitionIndex::new(1), ..known.key };
         let empty = Known { key: other, partition: String::new(), finished: Vec::new(), ids: BTreeSet::new() };
         let (key, known) = (known.key, [known, empty]);
         assert!(is_another_store(&known, &BTreeSet::new()) && is_another_store(&known, &BTreeSet::from([other])));
         assert!(!is_another_store(&known, &BTreeSet::from([key])));
-        assert!(!is_another_store(&known[1..], &BTreeSet::new()), "nothing was copied yet");
+        assert!(!is_another_store(&known[1..], &BTreeSet::new()), "nothing was uploaded yet");
     }
 
     #[test]
-    fn what_came_or_went_while_the_store_was_looked_at_is_no_difference() {
+    fn changes_during_the_inspection_are_not_differences() {
         let (known, _) = segment();
         let (broker, mut index) = (BrokerId::new(1), TierIndex::default());
         let begun = |number, base| {
@@ -423,19 +430,19 @@ mod tests {
             What::Left { segment: Some(id(3)), age: hour / 2 },
             What::Forgotten { objects: 1, bytes: 1, age: DAY },
         ];
-        let stands = |latest: &Cluster| -> Vec<What> {
+        let remaining = |latest: &Cluster| -> Vec<What> {
             let found = all.iter().map(|what| known.differs(ObjectKey::new("o"), *what)).collect();
             still(found, latest, hour).into_iter().map(|difference| difference.what).collect()
         };
-        assert_eq!(stands(&latest), [all[0], all[3], all[6]]);
+        assert_eq!(remaining(&latest), [all[0], all[3], all[6]]);
         latest.tiers[0].index.take(Offset::new(9), &change(1, SegmentState::DeleteStarted, None), now);
-        assert_eq!(stands(&latest), [all[3], all[6]], "it is deleted just now");
+        assert_eq!(remaining(&latest), [all[3], all[6]], "the segment's deletion has just begun");
         (latest.metadata, latest.tiers) = (MetadataResponse::default(), Vec::new());
-        assert_eq!(stands(&latest), [all[8]], "the topic is");
+        assert_eq!(remaining(&latest), [all[8]], "the topic was deleted");
     }
 
     #[test]
-    fn every_object_is_named_that_brokers_take_for_something_else() {
+    fn every_mismatched_object_is_reported() {
         let (bucket, world) = (SimulatedBucket::new(1), World::new(1));
         let machine = world.machine("tool");
         let looking = async move {
@@ -451,11 +458,11 @@ mod tests {
                 .iter()
                 .for_each(|name| bucket.overwrite(name, Bytes::from_static(RECORDS)));
             bucket.age(3 * DAY);
-            // It is asked again.
+            // Throttled requests must be retried.
             bucket.change_faults(|faults| faults.slow_downs_per_mille = 300);
             let look = Look { store: Rc::new(bucket.client("tool")), space: space.clone() };
             let found = |differences: Result<Vec<Difference>, StoreError>| -> Vec<(ObjectKey, What)> {
-                let differences = differences.expect("the store answers").into_iter();
+                let differences = differences.expect("the store responds").into_iter();
                 differences.map(|difference| (difference.object, difference.what)).collect()
             };
             let whole = found(look.at_partition(&known).await);
@@ -466,7 +473,7 @@ mod tests {
             assert!(found(look.at_records(&known).await).is_empty());
 
             bucket.overwrite(&of(1, 1), Bytes::from_static(b"123456780"));
-            assert_eq!(found(look.at_partition(&known).await).len(), 2, "it has its length");
+            assert_eq!(found(look.at_partition(&known).await).len(), 2, "the length is unchanged");
             assert_eq!(found(look.at_records(&known).await), [(of(1, 1), What::Damaged { segment: id(1) })]);
             bucket.remove(&of(1, 0));
             assert_eq!(found(look.at_partition(&known).await)[0], (of(1, 0), What::Missing { segment: id(1) }));
@@ -478,10 +485,10 @@ mod tests {
             bucket.overwrite(&name, Bytes::from(vec![0; contents.encode().len()]));
             assert_eq!(found(look.at_partition(&known).await)[0], (name, What::Damaged { segment: id(1) }));
 
-            let there = partitions_there(&bucket.client("tool"), &space).await.expect("the store answers");
+            let there = partitions_there(&bucket.client("tool"), &space).await.expect("the store responds");
             assert_eq!(there, BTreeSet::from([known.key]));
-            let left = look.at_forgotten(known.key, "cold").await.expect("the store answers");
-            let told = left.expect("something is there").to_string();
+            let left = look.at_forgotten(known.key, "cold").await.expect("the store responds");
+            let told = left.expect("objects remain").to_string();
             assert!(told.starts_with("cold-0: ") && told.contains("4 objects, 0 MiB, the last written 0 h ago"));
         };
         world.block_on(&machine, Duration::from_mins(1), looking).expect("it ends");

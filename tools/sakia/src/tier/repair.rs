@@ -1,15 +1,16 @@
-//! `sakia tier repair`: what to do about what `verify` finds.
+//! `sakia tier repair`: repairs the differences that `verify` reports.
 //!
-//! Path: segments that cannot be read → an event that their deletion begins, to `__remote_log_metadata` → their leaders delete what is left of
-//! them, and copy again what their disks still have. Objects that belong to nothing are deleted here, once they are old, and only where brokers
-//! know of all records: if `__remote_log_metadata` has lost something, the store is all that is left.
+//! For an unreadable segment, the command writes a "delete started" event to `__remote_log_metadata`. The leader then
+//! deletes the segment's objects and uploads again what its disk still has. The command itself deletes old orphaned
+//! objects, but only in partitions whose metadata is complete: if the metadata topic has lost events, those objects may
+//! be the only copy.
 //!
-//! Invariant: unless loss is accepted, nothing is forgotten that the leader's disk lacks. Another replica may have it, also one that is down,
-//! or an older version of the bucket.
+//! Unless `--accept-loss` is given, no segment is discarded whose records the leader's disk lacks. Another replica,
+//! even an offline one, or an older version of the bucket may still have them.
 //!
-//! Invariant: a leader copies on from where its log stands in the store. So with a damaged segment that is still on its disk all later ones are
-//! given up, too; else the disk would be the only place of those records, and nobody would know. What it copied while it was told of them is
-//! found by another look.
+//! A leader resumes uploading from the end of its remote log. When a corrupt segment is to be uploaded again, all later
+//! segments are therefore discarded too; otherwise its records would silently exist only on the disk. Segments that the
+//! leader uploads in the meantime are found by another pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -40,33 +41,33 @@ use crate::store::{on_a_shard, open};
 const WAL_ACK: &str = "remote.wal.ack";
 const COPY_DISABLE: &str = "remote.log.copy.disable";
 
-/// Which cluster, and which store.
+/// Arguments of `sakia tier repair`.
 #[derive(Args)]
 pub(crate) struct RepairArguments {
     #[command(flatten)]
     store: StoreArguments,
-    /// Changes nothing, and only says what would be done
+    /// Only show what would be done
     #[arg(long)]
     dry_run: bool,
-    /// Has brokers also forget records that the store does not give any more, and that the disk of their leader lacks
+    /// Also discard unreadable segments whose records are not on the leader's disk
     #[arg(long)]
     accept_loss: bool,
     #[command(flatten)]
     asking: Asking,
 }
 
-/// A segment that brokers are to forget.
+/// A segment to remove from the metadata.
 struct GivenUp<'a> {
     tier: &'a Tier,
     segment: Uuid,
     line: String,
 }
 
-/// What becomes of segments that cannot be read.
+/// The plan for the unreadable segments.
 #[derive(Default)]
 struct Plan<'a> {
     given_up: Vec<GivenUp<'a>>,
-    /// They stay as they are: a line for each.
+    /// One message for each segment that cannot be repaired and is left unchanged.
     unreadable: Vec<String>,
 }
 
@@ -90,20 +91,23 @@ pub(super) fn run(arguments: &RepairArguments) -> Result<(), Failure> {
     let value = json!({ "done": !dry_run, "repairs": lines, "unreadable": unreadable });
     print(asking.shown.form(), &value, || {
         let end = match (lines.is_empty(), dry_run) {
-            (true, _) => "nothing is to be repaired",
+            (true, _) => "nothing to repair",
             (false, true) => "nothing was changed",
-            (false, false) => "leaders delete and copy at their next look (remote.log.manager.task.interval.ms)",
+            (false, false) => {
+                "the leaders will delete and re-upload the segments within remote.log.manager.task.interval.ms"
+            }
         };
         lines.iter().chain(&unreadable).map(String::as_str).chain([end]).map(|line| format!("{line}\n")).collect()
     })?;
     if unreadable.is_empty() {
         return Ok(());
     }
-    let what = "make a replica the leader that has them, or bring back the objects, and repair again";
-    Err(Failure::failed(format!("{} segments cannot be read: {what}; --accept-loss forgets them", unreadable.len())))
+    let what = "make a replica that has them the leader, or restore the objects, and run the repair again";
+    Err(Failure::failed(format!("{} segments cannot be read: {what}; --accept-loss discards them", unreadable.len())))
 }
 
-/// Has brokers read no more what cannot be read, and says what that means; and of what stays as it is.
+/// Discards the segments that can be repaired. Returns the messages for those and for the segments that remain
+/// unreadable.
 fn give_up_broken(
     arguments: &RepairArguments,
     differences: &[Difference],
@@ -116,7 +120,8 @@ fn give_up_broken(
     }
 }
 
-/// By what brokers know now: the look at the store may have taken hours. `None`: they may have copied more meanwhile.
+/// Runs one pass with fresh metadata, because the inspection may have taken hours. Returns `None` if another pass is
+/// needed, because the leaders may have uploaded more in the meantime.
 fn give_up(
     arguments: &RepairArguments,
     differences: &[Difference],
@@ -152,7 +157,7 @@ fn plan<'a>(cluster: &'a Cluster, differences: &[Difference], accepts_loss: bool
     plan
 }
 
-/// Who else may have records of a partition.
+/// Returns a hint that names the other replicas of a partition.
 fn others(metadata: &MetadataResponse, tier: &Tier) -> String {
     let others = row_of(metadata, &tier.key).into_iter().flat_map(|(_, partition)| {
         partition.replica_nodes.iter().filter(|replica| **replica != partition.leader_id).map(ToString::to_string)
@@ -162,27 +167,32 @@ fn others(metadata: &MetadataResponse, tier: &Tier) -> String {
 }
 
 impl<'a> Plan<'a> {
-    /// Which segments of a partition are to be forgotten, and what that means for each. Also those behind a gap that the disk can fill: its
-    /// leader would not go back to it.
+    /// Decides which segments of a partition to discard. This includes intact segments after a gap that the local log
+    /// can fill, because the leader would not go back to the gap otherwise.
     fn add(&mut self, tier: &'a Tier, broken: &BTreeMap<Uuid, &Difference>, accepts_loss: bool, others: &str) {
         let start = tier.start.unwrap_or_default();
-        // Up to here the store has what the disk has.
+        // The remote log has no gaps in the local log's range up to this offset.
         let mut end = tier.start.zip(tier.local_start).map(|(start, local_start)| start.max(local_start));
         let mut is_copied_again = false;
         let segments = tier.segments().into_iter().map(|tiered| &tiered.segment);
-        // Nobody misses what lies below the start: its leader deletes it.
+        // Segments below the log start offset do not matter, and the leader deletes them.
         for segment in segments.filter(|segment| segment.next.get() > start) {
             let (broken, base, next) = (broken.get(&segment.id), segment.base.get().max(start), segment.next.get());
             is_copied_again |= broken.is_some() && tier.local_start.is_some_and(|local_start| local_start <= base);
             is_copied_again |= end.is_some_and(|end| end < base);
             let (until, what) = match (broken, tier.local_start) {
-                _ if is_copied_again => (next, "are copied again"),
-                // Without a leader nobody knows what its disk has. Where that begins in the midst of a segment the next ones are behind a gap.
+                _ if is_copied_again => (next, "will be uploaded again"),
+                // Without a leader, the contents of its disk are unknown. If the local log begins within this segment,
+                // the following segments come after a gap.
                 (Some(_), Some(local_start)) if accepts_loss => (next.min(local_start), "are lost"),
                 (broken, local_start) => {
                     end = end.map(|end| end.max(next));
                     if let Some(broken) = broken {
-                        let why = if local_start.is_some() { "their leader lacks them" } else { "nobody leads them" };
+                        let why = if local_start.is_some() {
+                            "the leader does not have them"
+                        } else {
+                            "the partition has no leader"
+                        };
                         let line = format!("{broken}; offsets {base}..{next} cannot be read: {why}{others}");
                         self.unreadable.push(line);
                     }
@@ -195,24 +205,27 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Whether brokers know where every record is that the leader's disk lacks. What somebody gave up may as well have been forgotten.
+/// Returns whether the metadata covers every record below the local log start offset. A discarded segment cannot be
+/// distinguished from lost metadata, so it counts as a gap.
 fn is_whole(tier: &Tier) -> bool {
     let starts = [tier.start, tier.local_start].map(|start| start.and_then(Offset::from_wire));
     let [Some(start), Some(local_start)] = starts else { return false };
     tier.index.reach(start..local_start, &EpochCache::default()) >= local_start
 }
 
-/// `whole`: partitions of which brokers know where all records are. What they did not know `looked_for` ago they may have begun since.
+/// Returns whether an object is old enough to delete. `complete` holds the partitions with complete metadata. The
+/// inspection took `elapsed`, and uploads may have begun during that time.
 fn is_left_for_long(difference: &Difference, whole: &BTreeSet<PartitionKey>, looked_for: Duration) -> bool {
     match difference.what {
         What::Left { age, .. } => age >= LEFT_FOR + looked_for && whole.contains(&difference.key),
-        // Brokers wait as long: a controller may have been restored from an old copy, and know the topic again one day.
+        // Brokers wait equally long, because the controller may have been restored from an old backup and may learn of
+        // the topic again.
         What::Forgotten { age, .. } => age >= FORGOTTEN_KEPT,
         What::Missing { .. } | What::Damaged { .. } | What::Unindexed { .. } | What::Unfinished { .. } => false,
     }
 }
 
-/// Refuses what would leave records in one place, or lose more than what is damaged.
+/// Rejects a repair that would leave records with a single copy, or lose more than the corrupt segments.
 fn check_topics(client: &mut Client, given_up: &[GivenUp<'_>]) -> Result<(), Failure> {
     let topics: BTreeSet<&str> = given_up.iter().map(|given_up| given_up.tier.topic.as_str()).collect();
     let resources = topics.into_iter().map(|topic| DescribeConfigsResource {
@@ -230,29 +243,32 @@ fn check_topics(client: &mut Client, given_up: &[GivenUp<'_>]) -> Result<(), Fai
     Ok(())
 }
 
-/// A setting of a topic that is to be another one first.
+/// Returns the reason why a topic config prevents a repair, if it does.
 fn obstacle(name: &str, value: Option<&str>) -> Option<&'static str> {
     match (name, value) {
-        // The bucket keeps no more than the slow store lacks: until that has it again one disk would be its only place.
-        (WAL_ACK, Some("object")) => {
-            Some("the bucket confirms it: set remote.wal.ack=replica first, and back afterwards")
-        }
-        // Nothing would be copied again, and the log would start behind whatever is lost.
-        (COPY_DISABLE, Some("true")) => {
-            Some("nothing of it is copied: set remote.log.copy.disable=false first, and back afterwards")
-        }
+        // The remote WAL keeps only what is not yet tiered, so one disk would hold the only copy until the segment is
+        // uploaded again.
+        (WAL_ACK, Some("object")) => Some(
+            "it uses object acknowledgement: set remote.wal.ack=replica for the repair, and change it back \
+                 afterwards",
+        ),
+        // Nothing would be uploaded again, and the log would start after the lost segment.
+        (COPY_DISABLE, Some("true")) => Some(
+            "its uploads are disabled: set remote.log.copy.disable=false for the repair, and change it back \
+                 afterwards",
+        ),
         _ => None,
     }
 }
 
-/// Its leader does the rest.
+/// Writes the event that starts a segment's deletion. The partition's leader does the rest.
 fn tell(given_up: &GivenUp<'_>, metadata: &MetadataResponse) -> Result<(), Failure> {
     let GivenUp { tier, segment, .. } = given_up;
     let partitions = leaders(metadata, TIER_METADATA_TOPIC);
     let number = place_of(&tier.key, partitions.len());
     let found = partitions.iter().find(|(partition, _)| *partition == number.get());
-    let (_, leader) = found.ok_or_else(|| Failure::failed(format!("{TIER_METADATA_TOPIC} lacks a partition")))?;
-    let broker = BrokerId::from_wire(*leader).ok_or_else(|| Failure::failed("a partition has no leader at present"))?;
+    let (_, leader) = found.ok_or_else(|| Failure::failed(format!("{TIER_METADATA_TOPIC} is missing a partition")))?;
+    let broker = BrokerId::from_wire(*leader).ok_or_else(|| Failure::failed("a partition currently has no leader"))?;
     let change = SegmentChange { id: *segment, state: SegmentState::DeleteStarted, copied: None, broker };
     let subject = Subject { key: tier.key, topic: tier.topic.clone() };
     let now_ms = i64::try_from(since_1970().as_millis()).unwrap_or(i64::MAX);
@@ -271,9 +287,9 @@ fn delete(url: &str, left: Vec<Difference>) -> Result<(), Failure> {
     }
     let store = open(url)?.store;
     let deleted = on_a_shard(move || async move {
-        let (whole, single): (Vec<Difference>, Vec<Difference>) =
+        let (partitions, single): (Vec<Difference>, Vec<Difference>) =
             left.into_iter().partition(|left| matches!(left.what, What::Forgotten { .. }));
-        for partition in whole {
+        for partition in partitions {
             patiently(async || delete_all(&store, partition.object.as_str()).await).await?;
         }
         for some in single.chunks(DELETE_KEYS_MAX) {
@@ -281,7 +297,7 @@ fn delete(url: &str, left: Vec<Difference>) -> Result<(), Failure> {
         }
         Ok(())
     })?;
-    deleted.map_err(|error: StoreError| Failure::failed(format!("objects cannot be deleted: {error}")))
+    deleted.map_err(|error: StoreError| Failure::failed(format!("failed to delete objects: {error}")))
 }
 
 #[cfg(test)]
@@ -297,7 +313,7 @@ mod tests {
         Uuid::from_bytes([number; 16])
     }
 
-    /// Three segments of ten records, and a disk that begins at 10.
+    /// Returns a partition with three remote segments of ten records each, and a local log that starts at offset 10.
     fn tier() -> Tier {
         let (mut index, mut at) = (TierIndex::default(), Offset::ZERO);
         for number in 0..3 {
@@ -343,10 +359,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_disk_still_has_is_copied_again_with_all_that_follows_and_the_rest_is_given_up_only_if_loss_is_accepted() {
+    fn local_segments_are_uploaded_again_and_others_need_accept_loss() {
         let mut tier = tier();
         let again = |offsets: &[&str]| -> Vec<String> {
-            offsets.iter().map(|offsets| format!("cold-0: offsets {offsets} are copied again")).collect()
+            offsets.iter().map(|offsets| format!("cold-0: offsets {offsets} will be uploaded again")).collect()
         };
         let none = Vec::<String>::new;
         for accepts_loss in [false, true] {
@@ -356,28 +372,32 @@ mod tests {
         }
         let (given_up, unreadable) = planned(&tier, Some(0), false);
         assert!(given_up.is_empty() && unreadable[0].contains("offsets 0..10 cannot be read"), "{unreadable:?}");
-        assert!(unreadable[0].ends_with("their leader lacks them (it may be on broker 2)"), "{unreadable:?}");
+        assert!(unreadable[0].ends_with("the leader does not have them (it may be on broker 2)"), "{unreadable:?}");
         assert_eq!(planned(&tier, Some(0), true), (vec!["cold-0: offsets 0..10 are lost".to_owned()], none()));
         tier.local_start = Some(15);
-        assert!(planned(&tier, Some(1), false).0.is_empty(), "the disk has but a part of it");
-        let part = ["cold-0: offsets 10..15 are lost", "cold-0: offsets 20..30 are copied again"];
-        assert_eq!(planned(&tier, Some(1), true).0, part, "behind the part that the disk has");
+        assert!(planned(&tier, Some(1), false).0.is_empty(), "the disk has only a part of the segment");
+        let part = ["cold-0: offsets 10..15 are lost", "cold-0: offsets 20..30 will be uploaded again"];
+        assert_eq!(planned(&tier, Some(1), true).0, part, "later segments follow a gap");
         tier.start = Some(15);
-        assert_eq!(planned(&tier, Some(1), false), (again(&["15..20", "20..30"]), none()), "it has what is left of it");
-        assert_eq!(planned(&tier, Some(0), false), (none(), none()), "nobody reads it any more");
+        assert_eq!(
+            planned(&tier, Some(1), false),
+            (again(&["15..20", "20..30"]), none()),
+            "the disk has the rest of the segment"
+        );
+        assert_eq!(planned(&tier, Some(0), false), (none(), none()), "the segment is below the log start offset");
         tier.start = Some(0);
         tier.local_start = None;
-        assert!(planned(&tier, Some(1), true).0.is_empty(), "nobody knows what its leader's disk has");
+        assert!(planned(&tier, Some(1), true).0.is_empty(), "the partition has no leader");
     }
 
     #[test]
-    fn what_was_copied_behind_a_gap_that_the_disk_can_fill_is_copied_again() {
+    fn segments_after_a_fillable_gap_are_uploaded_again() {
         let mut tier = tier();
         let broker = BrokerId::new(1);
         let change = SegmentChange { id: id(1), state: SegmentState::DeleteStarted, copied: None, broker };
         tier.index.take(Offset::new(9), &TierEvent::Changed(change), Duration::ZERO);
         let lines = |tier: &Tier| planned(tier, None, false).0;
-        assert_eq!(lines(&tier), ["cold-0: offsets 20..30 are copied again"]);
+        assert_eq!(lines(&tier), ["cold-0: offsets 20..30 will be uploaded again"]);
         tier.local_start = Some(20);
         assert!(lines(&tier).is_empty(), "no disk has them any more");
         (tier.start, tier.local_start) = (Some(20), Some(10));
@@ -385,11 +405,11 @@ mod tests {
     }
 
     #[test]
-    fn brokers_know_all_records_unless_something_was_given_up_or_is_in_no_segment() {
+    fn metadata_is_incomplete_if_offsets_are_in_no_segment() {
         let mut tier = tier();
         assert!(is_whole(&tier));
         tier.local_start = Some(40);
-        assert!(!is_whole(&tier), "nobody knows where offsets 30..40 are");
+        assert!(!is_whole(&tier), "no segment covers offsets 30..40");
         tier.local_start = Some(30);
         assert!(is_whole(&tier));
         let (id, broker) = (id(1), BrokerId::new(1));
@@ -397,19 +417,19 @@ mod tests {
         tier.index.take(Offset::new(9), &TierEvent::Changed(change), Duration::ZERO);
         assert!(!is_whole(&tier));
         tier.start = Some(20);
-        assert!(is_whole(&tier), "what was given up is below the start");
+        assert!(is_whole(&tier), "the discarded segment is below the log start offset");
         tier.start = None;
-        assert!(!is_whole(&tier), "nobody leads it");
+        assert!(!is_whole(&tier), "the partition has no leader");
     }
 
     #[test]
-    fn a_topic_that_the_bucket_confirms_or_that_is_not_copied_is_not_repaired() {
+    fn object_ack_and_disabled_uploads_prevent_a_repair() {
         assert!(obstacle(WAL_ACK, Some("object")).is_some() && obstacle(COPY_DISABLE, Some("true")).is_some());
         assert!(obstacle(WAL_ACK, Some("replica")).is_none() && obstacle(COPY_DISABLE, Some("false")).is_none());
     }
 
     #[test]
-    fn what_belongs_to_nothing_goes_once_it_is_old_unless_it_may_be_all_that_is_left() {
+    fn old_orphans_are_deleted_unless_they_may_be_the_only_copy() {
         let key = tier().key;
         let goes = |what| {
             let difference = Difference { key, partition: String::new(), object: ObjectKey::new("o"), what };
@@ -420,7 +440,7 @@ mod tests {
         assert_eq!(
             goes(What::Left { segment: None, age: old(2) }),
             [false, false],
-            "nobody had heard of it when the look began"
+            "the upload may have begun during the inspection"
         );
         assert_eq!(goes(What::Left { segment: None, age: old(3) }), [true, false]);
         let forgotten = |age| What::Forgotten { objects: 1, bytes: 1, age };

@@ -1,6 +1,7 @@
-//! `sakia tier verify`: what brokers know of the slow store, beside the store itself and the logs.
+//! `sakia tier verify`: compares the remote segment metadata with the object store and with the logs.
 //!
-//! Path: what brokers know → the store → what brokers know now. Segments come and go meanwhile: only what differs from both is told.
+//! The metadata is read before and after the store is inspected. Segments are created and deleted in the meantime, so
+//! only differences from both snapshots are reported.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -22,7 +23,7 @@ use crate::client::{Client, check};
 use crate::failure::Failure;
 use crate::output::print;
 
-/// Which cluster, and which store.
+/// Arguments of `sakia tier verify`.
 #[derive(Args)]
 pub(crate) struct VerifyArguments {
     #[command(flatten)]
@@ -53,11 +54,15 @@ pub(super) fn run(arguments: &VerifyArguments) -> Result<(), Failure> {
         let lines: String = differences.iter().map(|line| format!("{line}\n")).collect();
         format!("{lines}{segments} segments, {} differences\n", differences.len())
     })?;
-    if differences.is_empty() { Ok(()) } else { Err(Failure::failed("the slow store is not what brokers take it for")) }
+    if differences.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::failed("tiered storage does not match the remote segment metadata"))
+    }
 }
 
-/// What is known of the store now, beside where logs began on the disks before: what has left a disk since may be in a segment of which this
-/// says nothing yet.
+/// Combines the latest segments with the earlier local log start offsets. Records that were deleted locally in between
+/// may be in a segment that the latest snapshot does not include yet.
 fn settled(before: &Cluster, latest: Cluster) -> Vec<Tier> {
     let disks: BTreeMap<PartitionKey, Option<i64>> =
         before.tiers.iter().map(|tier| (tier.key, tier.local_start)).collect();
@@ -68,10 +73,10 @@ fn settled(before: &Cluster, latest: Cluster) -> Vec<Tier> {
     latest.tiers.into_iter().filter_map(of_before).collect()
 }
 
-/// Records that are neither in the store nor on the leader's disk, and of which brokers do not know that they are deleted.
+/// Reports offsets that are neither in tiered storage nor on the leader's disk, and that are not known to be deleted.
 fn gaps(tier: &Tier) -> Vec<String> {
     let Some((start, local_start)) = tier.start.zip(tier.local_start) else {
-        return vec![format!("{}: it has no leader at present", tier.name())];
+        return vec![format!("{}: the partition currently has no leader", tier.name())];
     };
     let is_deleted = |end: i64| Offset::from_wire(end).is_some_and(|end| tier.index.has_deleted(end));
     let (mut told, mut at) = (Vec::new(), start);
@@ -90,34 +95,34 @@ fn gaps(tier: &Tier) -> Vec<String> {
     told
 }
 
-/// Records that stand in two segments. Where another leadership wrote the same offsets, one of both is no part of the log any more: readers
-/// pass over it.
+/// Reports offsets that are in two segments. Overlaps from different leader epochs are fine, because readers skip the
+/// segment that is no longer part of the log.
 fn doubles(tier: &Tier) -> Vec<String> {
     let segments = tier.segments();
     let mut told = Vec::new();
     for (place, first) in segments.iter().map(|tiered| &tiered.segment).enumerate() {
         let behind = segments[place + 1..].iter().map(|tiered| &tiered.segment);
         let within = behind.take_while(|second| second.base < first.next);
-        // One leadership writes an offset once, and logs that agree there agree on all before it.
+        // An offset is written once per leader epoch, and logs that agree at an offset agree on everything before it.
         let same = within.filter(|second| writer(first, second.base) == writer(second, second.base));
         told.extend(same.map(|second| format!("{}: offset {} is in two segments", tier.name(), second.base)));
     }
     told
 }
 
-/// The leadership that wrote an offset of a segment.
+/// Returns the leader epoch in which an offset of a segment was written.
 fn writer(segment: &TierSegment, offset: Offset) -> Option<LeaderEpoch> {
     segment.epochs.iter().rev().find(|(_, start)| *start <= offset).map(|(epoch, _)| *epoch)
 }
 
 fn beyond_log(metadata: &MetadataResponse, tier: &Tier) -> Result<Vec<String>, Failure> {
     let Some(mut leader) = leader_of(metadata, tier)? else { return Ok(Vec::new()) };
-    // A leader that has just begun cannot say yet.
+    // A new leader cannot report its end offset yet.
     let Some(end) = offset_at(&mut leader, tier, LATEST)? else { return Ok(Vec::new()) };
     beyond(tier, end, |epoch| end_of(&mut leader, tier, epoch))
 }
 
-/// Records of the store that the log has lost: it ends before them. `end_of`: where a leadership ends in it.
+/// Reports remote records beyond the log end offset. `epoch_end` returns the end offset of a leader epoch in the log.
 fn beyond(
     tier: &Tier,
     end: i64,
@@ -125,14 +130,14 @@ fn beyond(
 ) -> Result<Vec<String>, Failure> {
     let mut told = Vec::new();
     for segment in tier.segments().iter().map(|tiered| &tiered.segment).filter(|segment| segment.next.get() > end) {
-        // Otherwise later leaders went on from before them, and nobody takes them for a part of the log.
+        // If later leaders truncated the segment's epoch, the segment is not part of the log and is ignored.
         let is_last = match segment.epochs.last() {
             Some((epoch, _)) => end_of(*epoch)? >= end,
             None => true,
         };
         if is_last {
             let from = segment.base.get().max(end);
-            told.push(format!("{}: the log ends before offsets {from}..{} of the store", tier.name(), segment.next));
+            told.push(format!("{}: the log ends before remote offsets {from}..{}", tier.name(), segment.next));
         }
     }
     Ok(told)
@@ -144,7 +149,7 @@ fn end_of(leader: &mut Client, tier: &Tier, epoch: LeaderEpoch) -> Result<i64, F
     let topics = vec![OffsetForLeaderTopic { topic: tier.topic.clone(), partitions: vec![row] }];
     let answer = leader.ask(&OffsetForLeaderEpochRequest { replica_id: -1, topics })?;
     let row = answer.topics.into_iter().flat_map(|topic| topic.partitions).next();
-    let row = row.ok_or_else(|| Failure::failed(format!("the leader did not answer for {}", tier.name())))?;
+    let row = row.ok_or_else(|| Failure::failed(format!("the leader's response does not include {}", tier.name())))?;
     check(row.error_code, &tier.name(), None)?;
     Ok(row.end_offset)
 }
@@ -159,7 +164,7 @@ mod tests {
 
     use super::*;
 
-    /// Finished segments: first offset, end, and who wrote them.
+    /// Builds a partition from finished segments, each given as base offset, end offset and leader epoch.
     fn tier(segments: &[(i64, i64, i32)]) -> Tier {
         let (mut index, mut at, broker) = (TierIndex::default(), Offset::ZERO, BrokerId::new(1));
         for ((base, next, epoch), number) in segments.iter().zip(1..) {
@@ -185,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_left_a_disk_since_the_look_began_is_no_gap() {
+    fn local_deletion_during_the_inspection_is_not_a_gap() {
         let cluster =
             |tiers| Cluster { id: String::new(), metadata: MetadataResponse::default(), tiers, gone: BTreeMap::new() };
         let at = |local_start| Tier { start: Some(0), local_start: Some(local_start), ..tier(&[(0, 10, 0)]) };
@@ -198,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_missing_that_no_segment_holds_and_that_nobody_deleted() {
+    fn offsets_in_no_segment_are_a_gap_unless_deleted() {
         let mut tier = Tier { start: Some(0), local_start: Some(10), ..tier(&[(0, 10, 0), (10, 20, 0), (20, 30, 0)]) };
         assert!(gaps(&tier).is_empty());
         tier.local_start = Some(40);
@@ -207,32 +212,36 @@ mod tests {
         let (id, broker) = (Uuid::from_bytes([1; 16]), BrokerId::new(1));
         let change = SegmentChange { id, state: SegmentState::DeleteStarted, copied: None, broker };
         tier.index.take(Offset::new(9), &TierEvent::Changed(change), Duration::ZERO);
-        assert!(gaps(&tier).is_empty(), "the first segment was given up");
+        assert!(gaps(&tier).is_empty(), "the first segment was discarded");
         tier.start = None;
-        assert_eq!(gaps(&tier).len(), 1, "nobody can say");
+        assert_eq!(gaps(&tier).len(), 1, "the partition has no leader");
     }
 
     #[test]
-    fn a_record_is_in_one_segment_unless_another_leader_wrote_there_anew() {
+    fn overlap_is_reported_only_within_one_leader_epoch() {
         let told = |segments| doubles(&tier(segments));
         assert!(told(&[(0, 10, 0), (10, 20, 0)]).is_empty());
         assert_eq!(told(&[(0, 10, 0), (8, 20, 0)]), ["cold-0: offset 8 is in two segments"]);
-        assert_eq!(told(&[(0, 30, 0), (5, 10, 0), (20, 40, 0)]).len(), 2, "not only the next one");
-        assert!(told(&[(0, 30, 0), (15, 40, 3)]).is_empty(), "the log went on from 15 without the rest of the first");
+        assert_eq!(
+            told(&[(0, 30, 0), (5, 10, 0), (20, 40, 0)]).len(),
+            2,
+            "segments that are not adjacent are compared too"
+        );
+        assert!(told(&[(0, 30, 0), (15, 40, 3)]).is_empty(), "a new leader truncated the log to offset 15");
     }
 
     #[test]
-    fn the_log_has_what_the_store_has_unless_later_leaders_went_on_from_before_it() {
+    fn remote_records_beyond_the_log_end_are_reported_unless_truncated() {
         let tier = tier(&[(0, 10, 0), (10, 30, 2)]);
         let told = |end, end_of_second| {
             let asked = |epoch: LeaderEpoch| {
-                assert_eq!(epoch.get(), 2, "of others nothing is asked");
+                assert_eq!(epoch.get(), 2, "no other epoch is queried");
                 Ok(end_of_second)
             };
-            beyond(&tier, end, asked).expect("it is answered")
+            beyond(&tier, end, asked).expect("the query succeeds")
         };
         assert!(told(30, 30).is_empty());
-        assert_eq!(told(25, 25), ["cold-0: the log ends before offsets 25..30 of the store"]);
+        assert_eq!(told(25, 25), ["cold-0: the log ends before remote offsets 25..30"]);
         assert!(told(25, 12).is_empty());
     }
 }
