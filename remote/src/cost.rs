@@ -21,7 +21,7 @@ pub const GIB: f64 = 1024.0 * 1024.0 * 1024.0;
 const MONTH_SECONDS: f64 = 720.0 * 3600.0;
 
 /// A price list for an object store and for cross-zone traffic, in US dollars.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct Prices {
     /// The product that these prices apply to, where they were published, and their date.
     pub source: Cow<'static, str>,

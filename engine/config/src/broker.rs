@@ -1,4 +1,4 @@
-//! Settings of a process as typed values. Pure.
+//! The typed configuration of a broker or controller process.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,34 +6,24 @@ use std::time::Duration;
 
 use sakia_protocol::ids::BrokerId;
 
-use super::tier::{self, TierSettings};
-use super::topic::TopicSettings;
-use super::values::{SettingsError, Values, Warning};
-use super::voters::{self, Voter};
-use super::wal::{self, WalSettings};
+use crate::keys::Effect;
+use crate::values::{invalid, missing};
+use crate::{
+    BROKER, Listener, Setting, SettingsError, TOPIC, TierSettings, TopicSettings, Values, Voter, WalSettings, Warning,
+    tiered, wal,
+};
 
-/// What a process is.
+/// A value of `process.roles`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// Holds partitions and serves clients.
+    /// The process stores partitions and serves clients.
     Broker,
-    /// Votes on the cluster's metadata.
+    /// The process is a voter in the controller quorum.
     Controller,
 }
 
-/// A name and an address.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Listener {
-    /// Name, as `PLAINTEXT`.
-    pub name: String,
-    /// Host; empty binds every address.
-    pub host: String,
-    /// Port; 0 lets the system choose.
-    pub port: u16,
-}
-
-/// Settings of replication.
-#[derive(Clone, Debug)]
+/// The configuration of replication between brokers.
+#[derive(Clone, Debug, Default)]
 pub struct ReplicaSettings {
     /// `replica.lag.time.max.ms`.
     pub lag_max: Duration,
@@ -45,63 +35,63 @@ pub struct ReplicaSettings {
     pub response_bytes: usize,
     /// `replica.high.watermark.checkpoint.interval.ms`.
     pub checkpoint_interval: Duration,
-    /// Whether consumers are sent to the replica of their zone.
+    /// Whether `replica.selector.class` directs consumers to a replica in their rack.
     pub rack_aware: bool,
 }
 
-/// Settings of groups.
-#[derive(Clone, Debug)]
+/// The configuration of the group coordinator.
+#[derive(Clone, Debug, Default)]
 pub struct GroupSettings {
-    /// Partitions of `__consumer_offsets`.
+    /// `offsets.topic.num.partitions`.
     pub partitions: usize,
-    /// Replicas of `__consumer_offsets`.
+    /// `offsets.topic.replication.factor`.
     pub replication_factor: usize,
-    /// How long offsets of an empty group are kept.
+    /// `offsets.retention.minutes`.
     pub offsets_retention: Duration,
-    /// Wait for more members before a first rebalance.
+    /// `group.initial.rebalance.delay.ms`.
     pub initial_delay: Duration,
-    /// Shortest session.
+    /// `group.min.session.timeout.ms`.
     pub session_min: Duration,
-    /// Longest session.
+    /// `group.max.session.timeout.ms`.
     pub session_max: Duration,
-    /// Members of one group.
+    /// `group.max.size`.
     pub members_max: usize,
 }
 
-/// Settings of one process.
+/// The configuration of a broker or controller process. It does not change while the process runs.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// What this process is.
+    /// `process.roles`.
     pub roles: Vec<Role>,
     /// `node.id`.
     pub node_id: BrokerId,
     /// `broker.rack`.
     pub rack: Option<String>,
-    /// Where clients are served.
+    /// The entries of `listeners` that serve clients and other brokers.
     pub listeners: Vec<Listener>,
-    /// What clients are told, in the order of `listeners`.
+    /// The advertised address of each entry of `listeners`, in the same order.
     pub advertised: Vec<Listener>,
-    /// Where controllers and brokers are served.
+    /// The entries of `listeners` that are named in `controller.listener.names`.
     pub controller_listeners: Vec<Listener>,
-    /// The quorum.
+    /// The members of the controller quorum.
     pub voters: Vec<Voter>,
-    /// The data folder.
+    /// `log.dirs`.
     pub folder: PathBuf,
-    /// Address of `/metrics`; `None` if turned off.
+    /// The host and port of `/metrics` and the status page, or `None` if they are disabled.
     pub http: Option<(String, u16)>,
     /// `metrics.partitions.enable`.
     pub partition_series: bool,
-    /// Shards of this broker.
+    /// The number of shards.
     pub shards: usize,
-    /// Processors of the shards; empty if not pinned.
+    /// The CPU of each shard. It is empty if shards are not pinned.
     pub shard_cpus: Vec<usize>,
-    /// Processor of the combiner.
+    /// The CPU of the combiner thread, if it is pinned.
     pub combiner_cpu: Option<usize>,
-    /// Memory for log tails of all shards.
+    /// `memory.tail.bytes`, which all shards share.
     pub tail_bytes: usize,
-    /// Memory for WAL indexes of all shards.
+    /// `memory.wal.index.bytes`, which all shards share.
     pub wal_index_bytes: usize,
-    /// Whether asking for an unknown topic creates it.
+    /// `auto.create.topics.enable`.
     pub auto_create: bool,
     /// `num.partitions`.
     pub partitions_default: usize,
@@ -109,7 +99,7 @@ pub struct Settings {
     pub replication_default: usize,
     /// `broker.session.timeout.ms`.
     pub session_timeout: Duration,
-    /// `leader.imbalance.check.interval.seconds`; `None` if leaders stay where they are.
+    /// `leader.imbalance.check.interval.seconds`, or `None` if automatic leader rebalancing is disabled.
     pub leader_balance_interval: Option<Duration>,
     /// `broker.heartbeat.interval.ms`.
     pub heartbeat_interval: Duration,
@@ -121,281 +111,169 @@ pub struct Settings {
     pub connections_max: usize,
     /// `log.retention.check.interval.ms`.
     pub retention_check: Duration,
-    /// Replication.
+    /// The replication config.
     pub replica: ReplicaSettings,
-    /// Groups.
+    /// The group coordinator config.
     pub groups: GroupSettings,
-    /// The object path.
+    /// The remote WAL config.
     pub wal: WalSettings,
-    /// Tiered storage.
+    /// The tiered storage config.
     pub tier: TierSettings,
-    /// What a topic gets that sets nothing itself.
+    /// The config of a topic that has no overrides.
     pub topic_defaults: TopicSettings,
-    /// What was set.
+    /// The raw values of the keys that were set, directly or through a synonym.
     pub texts: BTreeMap<String, String>,
 }
 
 impl Settings {
-    /// Reads a `server.properties` map.
+    /// Builds the config from the contents of `server.properties`. Also returns a warning for each ignored key.
     ///
     /// # Errors
-    /// The first key that is unknown, refused, missing, or has a bad value, with what to do.
-    pub fn from_properties(texts: &BTreeMap<String, String>) -> Result<(Self, Vec<Warning>), SettingsError> {
-        let (values, warnings) = Values::check(texts)?;
-        let roles = roles(&values)?;
-        require_plaintext_listeners(&values)?;
-        let (client, controller) = split_listeners(&values)?;
-        if roles.contains(&Role::Broker) && client.is_empty() {
-            return Err(missing("listeners", "a broker needs a listener, as `PLAINTEXT://127.0.0.1:9092`"));
-        }
-        if roles.contains(&Role::Controller) && controller.is_empty() {
-            return Err(missing("listeners", "a controller needs one, as `CONTROLLER://127.0.0.1:9093`"));
-        }
-        let node_id = node_id(&values)?;
-        let settings = Self {
-            node_id,
-            rack: values.is_set("broker.rack").then(|| values.text("broker.rack").to_owned()),
-            advertised: advertised(&values, &client)?,
-            listeners: client,
-            controller_listeners: controller,
-            voters: voters::read(&values, node_id, &roles)?,
-            folder: folder(&values)?,
-            http: http(&values),
-            partition_series: values.switch("metrics.partitions.enable"),
-            shards: values.len("shards"),
-            shard_cpus: cpus(&values)?,
-            combiner_cpu: combiner_cpu(&values)?,
-            tail_bytes: values.len("memory.tail.bytes"),
-            wal_index_bytes: values.len("memory.wal.index.bytes"),
-            auto_create: values.switch("auto.create.topics.enable"),
-            partitions_default: values.len("num.partitions"),
-            replication_default: values.len("default.replication.factor"),
-            session_timeout: limit(&values, "broker.session.timeout.ms"),
-            leader_balance_interval: values
-                .switch("auto.leader.rebalance.enable")
-                .then(|| Duration::from_secs(values.size("leader.imbalance.check.interval.seconds"))),
-            heartbeat_interval: heartbeat_interval(&values)?,
-            request_bytes_max: values.len("socket.request.max.bytes"),
-            idle_max: limit(&values, "connections.max.idle.ms"),
-            connections_max: values.len("max.connections"),
-            retention_check: limit(&values, "log.retention.check.interval.ms"),
-            replica: replica(&values),
-            groups: groups(&values),
-            wal: wal::read(&values)?,
-            tier: tier::read(&values)?,
-            topic_defaults: TopicSettings::from_broker(&values),
-            texts: values.texts().clone(),
-            roles,
-        };
-        Ok((settings, warnings))
+    /// Returns the first key that is unknown, unsupported, missing or invalid.
+    pub fn from_properties(properties: &BTreeMap<String, String>) -> Result<(Self, Vec<Warning>), SettingsError> {
+        let (values, warnings) = Values::check(properties)?;
+        let config = Self::from_keys(BROKER.iter(), &values)?;
+        wal::validate(&config.wal, &values)?;
+        tiered::validate(&config)?;
+        Ok((config, warnings))
     }
 
-    /// Whether this process has the role.
+    /// Returns whether this process has the given role.
     #[must_use]
     pub fn is(&self, role: Role) -> bool {
         self.roles.contains(&role)
     }
-}
 
-pub(super) fn missing(name: &'static str, hint: &'static str) -> SettingsError {
-    SettingsError::Missing { name, hint }
-}
-
-pub(super) fn bad(name: &str, value: &str, expected: &str) -> SettingsError {
-    SettingsError::Value { name: name.to_owned(), value: value.to_owned(), expected: expected.to_owned() }
-}
-
-pub(super) fn limit(values: &Values, name: &str) -> Duration {
-    values.duration(name).expect("the range of this limit has no negative values")
-}
-
-fn roles(values: &Values) -> Result<Vec<Role>, SettingsError> {
-    let roles: Vec<Role> = values
-        .list("process.roles")
-        .map(|word| match word {
-            "broker" => Ok(Role::Broker),
-            "controller" => Ok(Role::Controller),
-            other => Err(bad("process.roles", other, "must be `broker` or `controller`")),
-        })
-        .collect::<Result<_, _>>()?;
-    match roles.as_slice() {
-        [_] => Ok(roles),
-        [] => Err(missing("process.roles", "`broker` or `controller`")),
-        _ => Err(bad("process.roles", values.text("process.roles"), "one role per process for now")),
+    /// Applies the value or the default of each of `keys`. The fields of all other keys are zero or empty.
+    pub(crate) fn from_keys(
+        keys: impl Iterator<Item = &'static Setting>,
+        values: &Values,
+    ) -> Result<Self, SettingsError> {
+        let mut config = Self {
+            roles: Vec::new(),
+            node_id: BrokerId::new(0),
+            rack: None,
+            listeners: Vec::new(),
+            advertised: Vec::new(),
+            controller_listeners: Vec::new(),
+            voters: Vec::new(),
+            folder: PathBuf::new(),
+            http: None,
+            partition_series: false,
+            shards: 0,
+            shard_cpus: Vec::new(),
+            combiner_cpu: None,
+            tail_bytes: 0,
+            wal_index_bytes: 0,
+            auto_create: false,
+            partitions_default: 0,
+            replication_default: 0,
+            session_timeout: Duration::ZERO,
+            leader_balance_interval: None,
+            heartbeat_interval: Duration::ZERO,
+            request_bytes_max: 0,
+            idle_max: Duration::ZERO,
+            connections_max: 0,
+            retention_check: Duration::ZERO,
+            replica: ReplicaSettings::default(),
+            groups: GroupSettings::default(),
+            wal: WalSettings::default(),
+            tier: TierSettings::default(),
+            topic_defaults: TopicSettings::default(),
+            texts: values.texts().clone(),
+        };
+        for key in keys {
+            let value = values.get(key.name);
+            match key.effect {
+                Effect::Set(set) => set(&mut config, value),
+                Effect::Parse(parse) => parse(&mut config, values)?,
+                Effect::TopicDefault => {
+                    let topic_key = TOPIC.iter().find(|topic_key| topic_key.default == key.name);
+                    config.topic_defaults.apply(topic_key.expect("a topic key names this key as its default"), value);
+                }
+                Effect::ParsedWith(_) | Effect::Synonym { .. } | Effect::Topic { .. } | Effect::Fixed => {}
+            }
+        }
+        Ok(config)
     }
 }
 
-fn node_id(values: &Values) -> Result<BrokerId, SettingsError> {
+pub(crate) fn parse_roles(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+    const KEY: &str = "process.roles";
+    let role = |name| match name {
+        "broker" => Ok(Role::Broker),
+        "controller" => Ok(Role::Controller),
+        other => Err(invalid(KEY, other, "must be `broker` or `controller`")),
+    };
+    config.roles = values.list(KEY).map(role).collect::<Result<_, _>>()?;
+    match config.roles.len() {
+        0 => Err(missing(KEY, "set it to `broker` or `controller`")),
+        1 => Ok(()),
+        _ => Err(invalid(KEY, values.text(KEY), "only one role per process is supported")),
+    }
+}
+
+pub(crate) fn parse_node_id(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
     if !values.is_set("node.id") {
-        return Err(missing("node.id", "a number that no other process of the cluster has"));
+        return Err(missing("node.id", "set it to a number that is unique in the cluster"));
     }
-    let id = i32::try_from(values.number("node.id")).expect("the range of node.id fits i32");
-    Ok(BrokerId::new(id))
+    config.node_id = BrokerId::new(values.get("node.id").integer());
+    Ok(())
 }
 
-/// Splits `NAME://host:port`; an IPv6 host stands in brackets.
-fn listener(key: &'static str, text: &str) -> Result<Listener, SettingsError> {
-    let malformed = || bad(key, text, "must look like NAME://host:port");
-    let (name, address) = text.split_once("://").ok_or_else(malformed)?;
-    let (host, port) = address.rsplit_once(':').ok_or_else(malformed)?;
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let port = port.parse().map_err(|_| malformed())?;
-    Ok(Listener { name: name.to_ascii_uppercase(), host: host.to_owned(), port })
+pub(crate) fn parse_log_dir(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+    const KEY: &str = "log.dirs";
+    let mut dirs = values.list(KEY);
+    let dir = dirs.next().ok_or_else(|| missing(KEY, "set it to the log directory, such as `/var/lib/sakia`"))?;
+    if dirs.next().is_some() {
+        return Err(invalid(KEY, values.text(KEY), "only one log directory is supported"));
+    }
+    config.folder = PathBuf::from(dir);
+    Ok(())
 }
 
-/// Rejects a config in which a listener in use requires TLS or SASL, because it would be served without either.
-///
-/// As in Kafka, a listener's protocol comes from `listener.security.protocol.map`, and a listener that is named after a
-/// protocol uses that protocol by default. Map entries for unused listeners are allowed: Kafka's default map has them.
-fn require_plaintext_listeners(values: &Values) -> Result<(), SettingsError> {
-    const MAP: &str = "listener.security.protocol.map";
-    const INTER_BROKER: &str = "inter.broker.listener.name";
-    let is_secured = |protocol: &str| matches!(protocol, "SSL" | "SASL_PLAINTEXT" | "SASL_SSL");
-    let mut protocols = BTreeMap::new();
-    for entry in values.list(MAP) {
-        let (name, protocol) = entry.split_once(':').unwrap_or((entry, ""));
-        let (name, protocol) = (name.trim().to_ascii_uppercase(), protocol.trim().to_ascii_uppercase());
-        if protocol != "PLAINTEXT" && !is_secured(&protocol) {
-            return Err(bad(MAP, entry, "must be NAME:PROTOCOL with PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL"));
-        }
-        if protocols.insert(name, (protocol, entry)).is_some() {
-            return Err(bad(MAP, entry, "a listener may be mapped only once"));
-        }
-    }
-    let in_use = ["listeners", "advertised.listeners", "controller.listener.names"]
-        .into_iter()
-        .flat_map(|key| values.list(key).map(move |text| (key, text)))
-        .chain(values.texts().get(INTER_BROKER).map(|text| (INTER_BROKER, text.trim())));
-    for (key, text) in in_use {
-        let name = text.split_once("://").map_or(text, |(name, _)| name).to_ascii_uppercase();
-        let (key, text, protocol) =
-            protocols.get(&name).map_or((key, text, &name), |(protocol, entry)| (MAP, entry, protocol));
-        if is_secured(protocol) {
-            let reason =
-                format!("listener {name} requires {protocol}, but only PLAINTEXT is supported (no TLS or SASL)");
-            return Err(bad(key, text, &reason));
-        }
+pub(crate) fn parse_http_address(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+    let port: u16 = values.get("http.port").integer();
+    config.http = (port != 0).then(|| (values.text("http.host").to_owned(), port));
+    Ok(())
+}
+
+pub(crate) fn parse_shard_cpus(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+    const KEY: &str = "shard.cpus";
+    let cpu = |text: &str| text.parse().map_err(|_| invalid(KEY, text, "must be a list of CPU numbers"));
+    config.shard_cpus = values.list(KEY).map(cpu).collect::<Result<_, _>>()?;
+    if !config.shard_cpus.is_empty() && config.shard_cpus.len() != config.shards {
+        return Err(invalid(KEY, values.text(KEY), "must list one CPU per shard"));
     }
     Ok(())
 }
 
-fn split_listeners(values: &Values) -> Result<(Vec<Listener>, Vec<Listener>), SettingsError> {
-    let controller_names: Vec<String> = values.list("controller.listener.names").map(str::to_ascii_uppercase).collect();
-    let mut client = Vec::new();
-    let mut controller = Vec::new();
-    for text in values.list("listeners") {
-        let listener = listener("listeners", text)?;
-        if controller_names.contains(&listener.name) {
-            controller.push(listener);
-        } else if listener.name == "PLAINTEXT" {
-            client.push(listener);
-        } else {
-            return Err(bad("listeners", text, "only PLAINTEXT and the controller's listener exist for now"));
-        }
-    }
-    Ok((client, controller))
-}
-
-fn is_wildcard(host: &str) -> bool {
-    matches!(host, "" | "0.0.0.0" | "::")
-}
-
-/// What clients are told: never a wildcard (field failure ops-1). A listener of port 0 is told as it will be bound.
-fn advertised(values: &Values, listeners: &[Listener]) -> Result<Vec<Listener>, SettingsError> {
-    let mut told: Vec<Listener> = values
-        .list("advertised.listeners")
-        .map(|text| listener("advertised.listeners", text))
-        .collect::<Result<_, _>>()?;
-    if let Some(wild) = told.iter().find(|l| is_wildcard(&l.host)) {
-        return Err(bad("advertised.listeners", &wild.host, "clients cannot connect to a wildcard address"));
-    }
-    if let Some(told) = told.iter().find(|l| l.port == 0) {
-        return Err(bad("advertised.listeners", &told.host, "clients cannot connect to port 0"));
-    }
-    listeners
-        .iter()
-        .map(|bound| {
-            if let Some(at) = told.iter().position(|l| l.name == bound.name) {
-                return Ok(told.swap_remove(at));
-            }
-            if is_wildcard(&bound.host) {
-                return Err(missing(
-                    "advertised.listeners",
-                    "a listener binds every address; say which one clients use",
-                ));
-            }
-            Ok(bound.clone())
-        })
-        .collect()
-}
-
-fn folder(values: &Values) -> Result<PathBuf, SettingsError> {
-    let mut folders = values.list("log.dirs");
-    let first = folders.next().ok_or_else(|| missing("log.dirs", "the data folder, as `/var/lib/sakia`"))?;
-    if folders.next().is_some() {
-        return Err(bad("log.dirs", values.text("log.dirs"), "one data folder for now"));
-    }
-    Ok(PathBuf::from(first))
-}
-
-fn http(values: &Values) -> Option<(String, u16)> {
-    let port = u16::try_from(values.number("http.port")).expect("the range of http.port fits u16");
-    (port != 0).then(|| (values.text("http.host").to_owned(), port))
-}
-
-fn cpus(values: &Values) -> Result<Vec<usize>, SettingsError> {
-    let cpus: Vec<usize> = values
-        .list("shard.cpus")
-        .map(|text| text.parse().map_err(|_| bad("shard.cpus", text, "must be processor numbers")))
-        .collect::<Result<_, _>>()?;
-    if !cpus.is_empty() && cpus.len() != values.len("shards") {
-        return Err(bad("shard.cpus", values.text("shard.cpus"), "must name one processor per shard"));
-    }
-    Ok(cpus)
-}
-
-fn combiner_cpu(values: &Values) -> Result<Option<usize>, SettingsError> {
+pub(crate) fn parse_combiner_cpu(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
     let text = values.text("combiner.cpu");
-    if text.is_empty() {
-        return Ok(None);
+    if !text.is_empty() {
+        config.combiner_cpu = Some(text.parse().map_err(|_| invalid("combiner.cpu", text, "must be a CPU number"))?);
     }
-    text.parse().map(Some).map_err(|_| bad("combiner.cpu", text, "must be a processor number"))
+    Ok(())
 }
 
-fn replica(values: &Values) -> ReplicaSettings {
-    ReplicaSettings {
-        lag_max: limit(values, "replica.lag.time.max.ms"),
-        fetch_wait_max: limit(values, "replica.fetch.wait.max.ms"),
-        partition_bytes: values.len("replica.fetch.max.bytes"),
-        response_bytes: values.len("replica.fetch.response.max.bytes"),
-        checkpoint_interval: limit(values, "replica.high.watermark.checkpoint.interval.ms"),
-        rack_aware: values.text("replica.selector.class").ends_with("RackAwareReplicaSelector"),
-    }
+pub(crate) fn parse_leader_rebalance(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+    let interval = Duration::from_secs(values.get("leader.imbalance.check.interval.seconds").u64());
+    config.leader_balance_interval = values.get("auto.leader.rebalance.enable").is_true().then_some(interval);
+    Ok(())
 }
 
-fn groups(values: &Values) -> GroupSettings {
-    GroupSettings {
-        partitions: values.len("offsets.topic.num.partitions"),
-        replication_factor: values.len("offsets.topic.replication.factor"),
-        offsets_retention: Duration::from_secs(values.size("offsets.retention.minutes") * 60),
-        initial_delay: limit(values, "group.initial.rebalance.delay.ms"),
-        session_min: limit(values, "group.min.session.timeout.ms"),
-        session_max: limit(values, "group.max.session.timeout.ms"),
-        members_max: values.len("group.max.size"),
+/// Requires two heartbeats per session timeout, so that the session survives one lost heartbeat.
+pub(crate) fn parse_heartbeat_interval(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+    const KEY: &str = "broker.heartbeat.interval.ms";
+    config.heartbeat_interval = values.get(KEY).millis();
+    if config.heartbeat_interval * 2 > config.session_timeout {
+        return Err(invalid(KEY, values.text(KEY), "must be at most half of broker.session.timeout.ms"));
     }
-}
-
-/// A session must outlive a heartbeat that was lost.
-fn heartbeat_interval(values: &Values) -> Result<Duration, SettingsError> {
-    let (name, interval) = ("broker.heartbeat.interval.ms", limit(values, "broker.heartbeat.interval.ms"));
-    match interval * 2 <= limit(values, "broker.session.timeout.ms") {
-        true => Ok(interval),
-        false => Err(bad(name, values.text(name), "must be at most half of broker.session.timeout.ms")),
-    }
+    Ok(())
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn read(pairs: &[(&str, &str)]) -> Result<Settings, SettingsError> {
@@ -413,7 +291,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn wildcard_is_never_advertised() {
+    fn wildcard_address_is_never_advertised() {
         assert!(matches!(
             read(&[("listeners", "PLAINTEXT://:9092")]),
             Err(SettingsError::Missing { name: "advertised.listeners", .. })
@@ -421,25 +299,25 @@ pub(super) mod tests {
         let wild = [("listeners", "PLAINTEXT://:9092"), ("advertised.listeners", "PLAINTEXT://0.0.0.0:9092")];
         assert!(read(&wild).is_err());
         let named = [("listeners", "PLAINTEXT://:9092"), ("advertised.listeners", "PLAINTEXT://b1:19092")];
-        let settings = read(&named).expect("valid");
+        let settings = read(&named).expect("the config is valid");
         assert_eq!(settings.advertised, vec![Listener { name: "PLAINTEXT".into(), host: "b1".into(), port: 19092 }]);
     }
 
     #[test]
-    fn port_zero_is_never_advertised_by_name() {
+    fn port_zero_cannot_be_advertised_explicitly() {
         assert!(read(&[("advertised.listeners", "PLAINTEXT://b1:0")]).is_err());
         let settings = read(&[("listeners", "PLAINTEXT://127.0.0.1:0")]).expect("the process chooses a port");
         assert_eq!(settings.advertised, settings.listeners);
     }
 
     #[test]
-    fn ipv6_listener_is_read() {
-        let settings = read(&[("listeners", "PLAINTEXT://[::1]:9092")]).expect("valid");
+    fn ipv6_listener_is_parsed() {
+        let settings = read(&[("listeners", "PLAINTEXT://[::1]:9092")]).expect("the config is valid");
         assert_eq!(settings.listeners[0].host, "::1");
     }
 
     #[test]
-    fn a_heartbeat_interval_that_lets_a_session_end_is_refused() {
+    fn heartbeat_interval_above_half_the_session_timeout_is_rejected() {
         let session = ("broker.session.timeout.ms", "3000");
         assert!(read(&[session, ("broker.heartbeat.interval.ms", "1501")]).is_err());
         assert!(read(&[session, ("broker.heartbeat.interval.ms", "1500")]).is_ok());
@@ -490,7 +368,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_file_of_a_kafka_broker_is_accepted() {
+    fn typical_kafka_broker_config_is_accepted() {
         let kafka = [
             ("process.roles", "broker"),
             ("controller.listener.names", "CONTROLLER"),
@@ -505,8 +383,8 @@ pub(super) mod tests {
             ("compression.type", "producer"),
             ("log.retention.hours", "24"),
         ];
-        let settings = read(&kafka).expect("valid");
+        let settings = read(&kafka).expect("the config is valid");
         assert_eq!(settings.topic_defaults.retention, Some(Duration::from_hours(24)));
-        assert!(read(&[("compression.type", "gzip")]).is_err(), "somebody would rely on it");
+        assert!(read(&[("compression.type", "gzip")]).is_err(), "ignoring the key would mislead the operator");
     }
 }

@@ -1,19 +1,21 @@
-//! The broker's own topics. Pure.
+//! The internal topics and the restrictions that apply to them.
 
 use sakia_remote::tier::TIER_METADATA_TOPIC;
 
-/// Offsets of consumer groups.
+/// The topic that stores consumer groups and their committed offsets.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
-/// What was uploaded, for tools and readers (R24).
+/// The topic that describes uploaded WAL objects for tools and other readers (R24).
 pub const WAL_METADATA_TOPIC: &str = "__remote_wal_log_metadata";
 
-/// Whether clients may not delete it.
+/// Returns whether the topic is internal. Clients cannot delete an internal topic.
+#[must_use]
 pub fn is_internal(name: &str) -> bool {
     name == OFFSETS_TOPIC || name == WAL_METADATA_TOPIC || name == TIER_METADATA_TOPIC
 }
 
-/// Whether it keeps the number of partitions that it was created with: groups are spread over them by number.
+/// Returns whether the topic's partition count cannot change, because it determines which partition holds a given key.
+#[must_use]
 pub fn has_fixed_partitions(name: &str) -> bool {
     name == OFFSETS_TOPIC || name == TIER_METADATA_TOPIC
 }

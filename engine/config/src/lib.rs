@@ -1,23 +1,36 @@
-//! Settings of a process: every key is declared once, in `table.rs`, with type, unit, default, range and effect.
+//! The configuration of brokers, controllers and topics.
 //!
-//! Path: from `server.properties` (a map of texts) to `Settings` (typed values) at start. A key in no table is refused
-//! with the nearest name; a key that Kafka knows and Sakia cannot use is accepted with a warning or refused with the
-//! reason, as `unused.rs` says. `docs/SETTINGS.md` is printed from the same tables.
+//! Every supported key is declared once, in `keys/broker.rs` or `keys/topic.rs`, with its type, bounds, default,
+//! documentation and the field that it sets. Validation, DescribeConfigs and `docs/CONFIGURATION.md` all use these
+//! declarations. Kafka keys that Sakia does not implement are listed in `unsupported`, where each is either ignored or
+//! rejected. Any other key is rejected as unknown.
+//!
+//! At startup, `values` validates the contents of `server.properties`, and [`BrokerConfig`] is built from the result. A
+//! [`TopicConfig`] is a topic's overrides applied to the broker's defaults.
+//!
+//! To add a key, declare it, add its field to the config struct and run `cargo xtask docs`. The tests in `keys` fail if
+//! a key does not change the typed config, or if no production code reads a field.
+//!
+//! This crate performs no I/O.
 
 mod broker;
 pub mod internal_topics;
-mod table;
-mod tier;
+mod keys;
+mod listeners;
+mod reference;
+mod tiered;
 mod topic;
-mod unused;
+mod unsupported;
 mod values;
 mod voters;
 mod wal;
 
-pub use broker::{Listener, Role, Settings};
-pub use table::{BROKER, Kind, PUTS_IN_FLIGHT_MAX, Setting, TOPIC, find, markdown};
-pub use tier::{QuotaSettings, TierSettings};
+pub use broker::{Role, Settings};
+pub use keys::{BROKER, Kind, Setting, TOPIC, find};
+pub use listeners::Listener;
+pub use reference::markdown;
+pub use tiered::{QuotaSettings, TierSettings};
 pub use topic::{CleanupPolicy, Local, RetentionLimits, TopicSettings};
 pub use values::{SettingsError, Values, Warning};
 pub use voters::Voter;
-pub use wal::{WalSettings, prices};
+pub use wal::{PUTS_IN_FLIGHT_MAX, WalSettings, prices};

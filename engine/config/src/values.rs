@@ -1,219 +1,239 @@
-//! Texts checked against a table: names, types, ranges. Pure.
+//! Validates raw properties against the declared keys and converts their values to Rust types.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use thiserror::Error;
 
-use super::table::{BROKER, Kind, Setting, find};
-use super::unused::{BROKER_UNUSED, OF_A_PLUGIN, Verdict};
+use crate::keys::Effect;
+use crate::unsupported::{PLUGIN_KEY_REASON, UNSUPPORTED_BROKER_KEYS, Verdict};
+use crate::{BROKER, Kind, Setting, find};
 
-/// A key, what stands in for it where it is not set (the first that is), and the milliseconds that are 1 there.
-const STAND_INS: &[(&str, &str, i64)] = &[
-    ("log.retention.ms", "log.retention.minutes", 60_000),
-    ("log.retention.ms", "log.retention.hours", 3_600_000),
-    ("log.roll.ms", "log.roll.hours", 3_600_000),
-    ("log.flush.interval.ms", "log.flush.scheduler.interval.ms", 1),
-];
+/// In Kafka, a plugin reads the `remote.log.metadata.topic.*` keys, so existing config files have them under this
+/// prefix.
+const METADATA_PLUGIN_PREFIX: &str = "rlmm.config.";
+const METADATA_TOPIC_KEY_PREFIX: &str = "remote.log.metadata.topic.";
 
-/// Kafka's files have settings of `__remote_log_metadata` behind this, since a plugin reads them there.
-const TIER_METADATA_PREFIX: &str = "rlmm.config.";
-const TIER_METADATA_KEYS: &str = "remote.log.metadata.topic.";
+/// The suffix of the keys whose value is the prefix of a plugin's keys (KIP-405, KIP-1176).
+const PLUGIN_PREFIX_KEY_SUFFIX: &str = ".manager.impl.prefix";
 
-/// What keys end with that say how the settings of a plugin begin (KIP-405, KIP-1176).
-const PLUGIN_PREFIX_KEYS: &str = ".manager.impl.prefix";
-
-/// Why a set of settings is refused. Each says what to do.
+/// The reason that a configuration is rejected.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum SettingsError {
-    /// A key in no table.
-    #[error("unknown setting `{name}`{}", did_you_mean(nearest))]
+    /// Neither Sakia nor Kafka has this key. `closest` is a similar supported key, or empty if there is none.
+    #[error("unknown config key `{name}`{}", suggestion(nearest))]
     Unknown { name: String, nearest: &'static str },
-    /// A key that is known and cannot be used.
-    #[error("setting `{name}` is refused: {reason}")]
+    /// Sakia does not implement this Kafka key, and ignoring it would be unsafe or misleading.
+    #[error("config key `{name}` is not supported: {reason}")]
     Refused { name: String, reason: &'static str },
-    /// A value of the wrong type or outside its range.
-    #[error("setting `{name}` = `{value}`: {expected}")]
+    /// The value has the wrong type, is out of range, or conflicts with another key.
+    #[error("invalid value `{value}` for config key `{name}`: {expected}")]
     Value { name: String, value: String, expected: String },
-    /// A key that must be set.
-    #[error("setting `{name}` must be set: {hint}")]
+    /// A required key is not set.
+    #[error("config key `{name}` must be set: {hint}")]
     Missing { name: &'static str, hint: &'static str },
 }
 
-/// A key that was accepted and changes nothing.
+pub(crate) fn invalid(name: &str, value: &str, expected: &str) -> SettingsError {
+    SettingsError::Value { name: name.to_owned(), value: value.to_owned(), expected: expected.to_owned() }
+}
+
+pub(crate) fn missing(name: &'static str, hint: &'static str) -> SettingsError {
+    SettingsError::Missing { name, hint }
+}
+
+/// A key that was accepted but has no effect.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Warning {
-    /// The key.
+    /// The name of the key.
     pub name: String,
-    /// Why it changes nothing.
+    /// Why the key has no effect.
     pub reason: &'static str,
 }
 
-/// Values of a process that were found valid, with the defaults of their table behind them.
+/// The properties of a process, after their names, types and ranges have been validated.
 pub struct Values {
-    set: BTreeMap<String, String>,
+    properties: BTreeMap<String, String>,
 }
 
 impl Values {
-    /// Checks every key and value against the tables.
+    /// Validates each property on its own. Also returns a warning for each ignored key.
     ///
     /// # Errors
-    /// The first key that is unknown, refused, or has a bad value.
-    pub fn check(texts: &BTreeMap<String, String>) -> Result<(Self, Vec<Warning>), SettingsError> {
+    /// Returns the first key that is unknown, unsupported or invalid.
+    pub fn check(properties: &BTreeMap<String, String>) -> Result<(Self, Vec<Warning>), SettingsError> {
         let mut warnings = Vec::new();
-        for (name, value) in texts {
-            if let Some(setting) = find(BROKER, declared_name(name)) {
-                check_value(setting, value)?;
+        for (name, value) in properties {
+            if let Some(key) = find(BROKER, canonical_name(name)) {
+                validate_value(key, value)?;
                 continue;
             }
-            match BROKER_UNUSED.judge(name, value) {
-                Some(Verdict::Holds) => {}
+            match UNSUPPORTED_BROKER_KEYS.classify(name, value) {
+                Some(Verdict::MatchesBehavior) => {}
                 Some(Verdict::Ignored(reason)) => warnings.push(Warning { name: name.clone(), reason }),
-                Some(Verdict::Refused(reason)) => {
+                Some(Verdict::Rejected(reason)) => {
                     return Err(SettingsError::Refused { name: name.clone(), reason });
                 }
-                None if is_of_a_plugin(texts, name) => {
-                    warnings.push(Warning { name: name.clone(), reason: OF_A_PLUGIN });
+                None if is_plugin_key(properties, name) => {
+                    warnings.push(Warning { name: name.clone(), reason: PLUGIN_KEY_REASON });
                 }
-                None => return Err(SettingsError::Unknown { name: name.clone(), nearest: nearest(BROKER, name) }),
+                None => return Err(SettingsError::Unknown { name: name.clone(), nearest: closest_name(BROKER, name) }),
             }
         }
-        Ok((Self { set: with_stand_ins(texts) }, warnings))
+        Ok((Self { properties: resolve_synonyms(properties) }, warnings))
     }
 
-    /// What was set, also by a key that stands in for another.
-    #[must_use]
-    pub fn texts(&self) -> &BTreeMap<String, String> {
-        &self.set
+    /// Returns the keys that were set, directly or through a synonym.
+    pub(crate) fn texts(&self) -> &BTreeMap<String, String> {
+        &self.properties
     }
 
-    /// The text of a key: as set, else its default; empty is "not set".
-    #[must_use]
-    pub fn text(&self, name: &str) -> &str {
-        let setting = find(BROKER, name).expect("the code asks only for declared settings");
-        self.set.get(name).map_or(setting.default, |value| value.trim())
+    /// Returns the value of a key, or its default if it is not set.
+    pub(crate) fn get(&self, name: &str) -> Value<'_> {
+        let key = find(BROKER, name).expect("only declared keys are read");
+        Value(self.properties.get(name).map_or(key.default, |value| value.trim()))
     }
 
-    /// Whether the key was set by the person.
-    #[must_use]
-    pub fn is_set(&self, name: &str) -> bool {
-        self.set.get(name).is_some_and(|value| !value.trim().is_empty())
+    /// Returns the value or default of a key as a string, which is empty if there is neither.
+    pub(crate) fn text(&self, name: &str) -> &str {
+        self.get(name).text()
     }
 
-    /// A number (also milliseconds and bytes).
-    #[must_use]
-    pub fn number(&self, name: &str) -> i64 {
-        self.text(name).parse().expect("checked values and defaults of numeric settings are numbers")
+    /// Returns whether the key was set to a non-empty value.
+    pub(crate) fn is_set(&self, name: &str) -> bool {
+        self.properties.get(name).is_some_and(|value| !value.trim().is_empty())
     }
 
-    /// A number that is not negative.
-    #[must_use]
-    pub fn size(&self, name: &str) -> u64 {
-        u64::try_from(self.number(name)).expect("the range of a size starts at 0 or above")
-    }
-
-    /// A number that fits memory.
-    #[must_use]
-    pub fn len(&self, name: &str) -> usize {
-        usize::try_from(self.number(name)).expect("the range of a length starts at 0 or above")
-    }
-
-    /// A sum of money.
-    #[must_use]
-    pub fn dollars(&self, name: &str) -> f64 {
-        self.text(name).parse().expect("checked values and defaults of sums are numbers")
-    }
-
-    /// Milliseconds as a duration; negative ("no limit") is `None`.
-    #[must_use]
-    pub fn duration(&self, name: &str) -> Option<std::time::Duration> {
-        u64::try_from(self.number(name)).ok().map(std::time::Duration::from_millis)
-    }
-
-    /// A switch.
-    #[must_use]
-    pub fn switch(&self, name: &str) -> bool {
-        self.text(name).eq_ignore_ascii_case("true")
-    }
-
-    /// The parts of a list, trimmed, without empty ones.
-    pub fn list(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.text(name).split(',').map(str::trim).filter(|part| !part.is_empty())
+    /// Returns the trimmed, non-empty items of a comma-separated list.
+    pub(crate) fn list(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.text(name).split(',').map(str::trim).filter(|item| !item.is_empty())
     }
 }
 
-/// The name of a key in the table.
-fn declared_name(name: &str) -> &str {
-    name.strip_prefix(TIER_METADATA_PREFIX).filter(|rest| rest.starts_with(TIER_METADATA_KEYS)).unwrap_or(name)
+/// A trimmed value that is valid for its key. A conversion panics if the key's type and range do not allow it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Value<'a>(&'a str);
+
+impl<'a> Value<'a> {
+    pub(crate) fn text(self) -> &'a str {
+        self.0
+    }
+
+    /// Returns `None` for an empty string.
+    pub(crate) fn optional_text(self) -> Option<String> {
+        (!self.0.is_empty()).then(|| self.0.to_owned())
+    }
+
+    pub(crate) fn is_true(self) -> bool {
+        self.0.eq_ignore_ascii_case("true")
+    }
+
+    pub(crate) fn dollars(self) -> f64 {
+        self.0.parse().expect("the value was validated as a number")
+    }
+
+    pub(crate) fn i64(self) -> i64 {
+        self.0.parse().expect("the value was validated as an integer")
+    }
+
+    pub(crate) fn integer<T: TryFrom<i64>>(self) -> T {
+        T::try_from(self.i64()).ok().expect("the range of the key fits the type of its field")
+    }
+
+    pub(crate) fn u64(self) -> u64 {
+        self.integer()
+    }
+
+    pub(crate) fn u32(self) -> u32 {
+        self.integer()
+    }
+
+    pub(crate) fn usize(self) -> usize {
+        self.integer()
+    }
+
+    pub(crate) fn millis(self) -> Duration {
+        Duration::from_millis(self.u64())
+    }
+
+    /// Returns `None` for a negative value, which means unlimited.
+    pub(crate) fn optional_u64(self) -> Option<u64> {
+        u64::try_from(self.i64()).ok()
+    }
+
+    /// Returns `None` for a negative value, which means unlimited.
+    pub(crate) fn optional_millis(self) -> Option<Duration> {
+        self.optional_u64().map(Duration::from_millis)
+    }
 }
 
-/// Whether a key begins as the settings of a plugin do, by what the file itself says of that.
-fn is_of_a_plugin(texts: &BTreeMap<String, String>, name: &str) -> bool {
-    let mut told = texts.iter().filter(|(key, _)| key.ends_with(PLUGIN_PREFIX_KEYS)).map(|(_, prefix)| prefix.trim());
-    told.any(|prefix| !prefix.is_empty() && name.starts_with(prefix))
+/// Returns the name under which a key is declared.
+fn canonical_name(name: &str) -> &str {
+    name.strip_prefix(METADATA_PLUGIN_PREFIX).filter(|rest| rest.starts_with(METADATA_TOPIC_KEY_PREFIX)).unwrap_or(name)
 }
 
-/// Later code knows one key for each thing.
-fn with_stand_ins(texts: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let mut set = texts.clone();
-    for (name, value) in texts {
-        set.entry(declared_name(name).to_owned()).or_insert_with(|| value.clone());
-    }
-    if let Some(folder) = texts.get("log.dir") {
-        set.entry("log.dirs".to_owned()).or_insert_with(|| folder.clone());
-    }
-    for (name, stand_in, unit_ms) in STAND_INS {
-        let number = texts.get(*stand_in).and_then(|text| text.trim().parse::<i64>().ok());
-        if let Some(number) = number {
-            // Below zero is "no limit", whatever the unit.
-            let text = number.saturating_mul(*unit_ms).max(-1).to_string();
-            set.entry((*name).to_owned()).or_insert(text);
-        }
-    }
-    set
+/// Returns whether the key starts with a plugin prefix that the properties themselves define.
+fn is_plugin_key(properties: &BTreeMap<String, String>, name: &str) -> bool {
+    let prefixes = properties.iter().filter(|(key, _)| key.ends_with(PLUGIN_PREFIX_KEY_SUFFIX));
+    prefixes.map(|(_, prefix)| prefix.trim()).any(|prefix| !prefix.is_empty() && name.starts_with(prefix))
 }
 
-/// Checks one value against its row.
-///
-/// # Errors
-/// `SettingsError::Value` with what was expected.
-pub(super) fn check_value(setting: &Setting, value: &str) -> Result<(), SettingsError> {
-    let refuse = |expected: String| {
-        Err(SettingsError::Value { name: setting.name.to_owned(), value: value.to_owned(), expected })
-    };
+/// Copies the values of prefixed keys and synonyms to their canonical keys, unless those are set.
+fn resolve_synonyms(properties: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut resolved = properties.clone();
+    for (name, value) in properties {
+        resolved.entry(canonical_name(name).to_owned()).or_insert_with(|| value.clone());
+    }
+    for key in BROKER {
+        let (Effect::Synonym { of, scale }, Some(value)) = (key.effect, properties.get(key.name)) else { continue };
+        resolved.entry(of.to_owned()).or_insert_with(|| match scale {
+            1 => value.clone(),
+            // -1 means unlimited in every unit.
+            _ => Value(value.trim()).i64().saturating_mul(scale).max(-1).to_string(),
+        });
+    }
+    resolved
+}
+
+/// Checks a value against the type and range of its key.
+pub(crate) fn validate_value<'a>(key: &Setting, value: &'a str) -> Result<Value<'a>, SettingsError> {
+    let reject = |expected: &str| Err(invalid(key.name, value, expected));
     let value = value.trim();
-    match setting.kind {
-        Kind::Text | Kind::List => Ok(()),
-        Kind::Boolean if value.eq_ignore_ascii_case("true") || value.eq_ignore_ascii_case("false") => Ok(()),
-        Kind::Boolean => refuse("must be true or false".to_owned()),
-        Kind::OneOf(words) if words.contains(&value) => Ok(()),
-        Kind::OneOf(words) => refuse(format!("must be one of: {}", words.join(", "))),
-        Kind::Dollars if value.parse().is_ok_and(|dollars: f64| dollars.is_finite() && dollars >= 0.0) => Ok(()),
-        Kind::Dollars => refuse("must be a number, 0 or above".to_owned()),
+    let valid = Ok(Value(value));
+    match key.kind {
+        Kind::Text | Kind::List => valid,
+        Kind::Boolean if value.eq_ignore_ascii_case("true") || value.eq_ignore_ascii_case("false") => valid,
+        Kind::Boolean => reject("must be true or false"),
+        Kind::OneOf(allowed) if allowed.contains(&value) => valid,
+        Kind::OneOf(allowed) => reject(&format!("must be one of: {}", allowed.join(", "))),
+        Kind::Dollars if value.parse().is_ok_and(|dollars: f64| dollars.is_finite() && dollars >= 0.0) => valid,
+        Kind::Dollars => reject("must be a non-negative number"),
         Kind::Integer { min, max } | Kind::Milliseconds { min, max } | Kind::Bytes { min, max } => {
             match value.parse::<i64>() {
-                Ok(number) if (min..=max).contains(&number) => Ok(()),
-                Ok(_) => refuse(format!("must lie in {min}..={max}")),
-                Err(_) => refuse("must be a whole number".to_owned()),
+                Ok(number) if (min..=max).contains(&number) => valid,
+                Ok(_) => reject(&format!("must be between {min} and {max}")),
+                Err(_) => reject("must be an integer"),
             }
         }
     }
 }
 
-/// The declared name with the smallest edit distance; empty if none is near enough to have been meant.
-pub(super) fn nearest(table: &'static [Setting], name: &str) -> &'static str {
-    let distances = table.iter().map(|setting| (edit_distance(setting.name, name), setting.name));
-    let near = distances.min().filter(|(distance, _)| *distance <= 2.max(name.chars().count() / 4));
-    near.map_or("", |(_, known)| known)
+/// Returns the key with the smallest edit distance to `name`, or an empty string if none is a plausible correction.
+pub(crate) fn closest_name(keys: &'static [Setting], name: &str) -> &'static str {
+    let distances = keys.iter().map(|key| (edit_distance(key.name, name), key.name));
+    let closest = distances.min().filter(|(distance, _)| *distance <= 2.max(name.chars().count() / 4));
+    closest.map_or("", |(_, known)| known)
 }
 
-fn did_you_mean(nearest: &str) -> String {
-    if nearest.is_empty() {
-        "; `sakia settings` lists all of them".to_owned()
+fn suggestion(closest: &str) -> String {
+    if closest.is_empty() {
+        "; see docs/CONFIGURATION.md for the supported keys".to_owned()
     } else {
-        format!("; did you mean `{nearest}`?")
+        format!("; did you mean `{closest}`?")
     }
 }
 
+/// Returns the Levenshtein distance. Only 200 characters of `right` are compared, because it can come from a client.
 fn edit_distance(left: &str, right: &str) -> usize {
     let right: Vec<char> = right.chars().take(200).collect();
     let mut row: Vec<usize> = (0..=right.len()).collect();
@@ -231,15 +251,15 @@ fn edit_distance(left: &str, right: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::super::table::TOPIC;
     use super::*;
+    use crate::TOPIC;
 
     fn texts(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
     }
 
     #[test]
-    fn unknown_key_is_refused_with_the_nearest_name() {
+    fn unknown_key_is_rejected_with_a_suggestion() {
         let error = Values::check(&texts(&[("num.partitons", "3")])).err();
         assert_eq!(error, Some(SettingsError::Unknown { name: "num.partitons".into(), nearest: "num.partitions" }));
         let error = Values::check(&texts(&[("foo.bar", "3")])).err();
@@ -247,45 +267,50 @@ mod tests {
     }
 
     #[test]
-    fn value_outside_its_range_is_refused() {
+    fn value_of_the_wrong_type_or_out_of_range_is_rejected() {
         assert!(Values::check(&texts(&[("num.partitions", "0")])).is_err());
         assert!(Values::check(&texts(&[("num.partitions", "three")])).is_err());
         assert!(Values::check(&texts(&[("auto.create.topics.enable", "yes")])).is_err());
     }
 
     #[test]
-    fn ignored_key_warns_and_refused_key_says_why() {
-        let (_, warnings) = Values::check(&texts(&[("num.io.threads", "8")])).expect("accepted");
+    fn ignored_key_warns_and_unsupported_key_gives_a_reason() {
+        let (_, warnings) = Values::check(&texts(&[("num.io.threads", "8")])).expect("the keys are accepted");
         assert_eq!(warnings.len(), 1);
         let error = Values::check(&texts(&[("broker.id", "1")])).err().map(|e| e.to_string());
-        assert_eq!(error.as_deref(), Some("setting `broker.id` is refused: Use `node.id`."));
+        assert_eq!(error.as_deref(), Some("config key `broker.id` is not supported: Use `node.id`."));
     }
 
     #[test]
-    fn settings_of_the_metadata_topic_are_read_by_the_names_that_files_of_kafka_have() {
+    fn metadata_topic_keys_are_accepted_with_kafkas_plugin_prefix() {
         let kafka = "rlmm.config.remote.log.metadata.topic.num.partitions";
-        let (values, warnings) = Values::check(&texts(&[(kafka, "7")])).expect("accepted");
-        assert_eq!((values.number("remote.log.metadata.topic.num.partitions"), warnings.len()), (7, 0));
+        let (values, warnings) = Values::check(&texts(&[(kafka, "7")])).expect("the keys are accepted");
+        assert_eq!((values.get("remote.log.metadata.topic.num.partitions").i64(), warnings.len()), (7, 0));
         assert!(Values::check(&texts(&[(kafka, "0")])).is_err());
-        let (_, warnings) = Values::check(&texts(&[("rlmm.config.num.partitions", "7")])).expect("accepted");
-        assert_eq!(warnings.len(), 1, "others are for Kafka's plugin alone");
+        let (_, warnings) =
+            Values::check(&texts(&[("rlmm.config.num.partitions", "7")])).expect("the keys are accepted");
+        assert_eq!(warnings.len(), 1, "other keys under the prefix are ignored");
     }
 
     #[test]
-    fn what_a_file_has_for_a_plugin_under_a_prefix_of_its_own_is_accepted() {
+    fn keys_under_a_configured_plugin_prefix_are_accepted() {
         let prefix = ("remote.log.wal.storage.manager.impl.prefix", "rwsm.config.");
-        let (_, warnings) = Values::check(&texts(&[prefix, ("rwsm.config.bucket", "b")])).expect("accepted");
+        let (_, warnings) =
+            Values::check(&texts(&[prefix, ("rwsm.config.bucket", "b")])).expect("the keys are accepted");
         assert_eq!(warnings.len(), 2);
         assert!(Values::check(&texts(&[("rwsm.config.bucket", "b")])).is_err());
-        assert!(Values::check(&texts(&[(prefix.0, " "), ("num.partitons", "3")])).is_err(), "no prefix is that of all");
+        assert!(
+            Values::check(&texts(&[(prefix.0, " "), ("num.partitons", "3")])).is_err(),
+            "an empty prefix matches no key"
+        );
     }
 
     #[test]
-    fn of_several_units_the_finest_wins_as_in_kafka() {
+    fn finest_time_unit_takes_precedence_as_in_kafka() {
         let retention = |pairs: &[(&str, &str)]| {
-            let (values, warnings) = Values::check(&texts(pairs)).expect("accepted");
+            let (values, warnings) = Values::check(&texts(pairs)).expect("the keys are accepted");
             assert!(warnings.is_empty());
-            values.number("log.retention.ms")
+            values.get("log.retention.ms").i64()
         };
         let (hours, minutes, ms) =
             (("log.retention.hours", "2"), ("log.retention.minutes", "3"), ("log.retention.ms", "4"));
@@ -297,17 +322,17 @@ mod tests {
     }
 
     #[test]
-    fn every_default_is_valid_and_every_topic_default_names_a_broker_key() {
-        for setting in BROKER.iter().filter(|s| !s.default.is_empty()) {
-            check_value(setting, setting.default).expect(setting.name);
+    fn defaults_are_valid_and_topic_defaults_name_broker_keys() {
+        for key in BROKER.iter().filter(|s| !s.default.is_empty()) {
+            validate_value(key, key.default).expect(key.name);
         }
-        for setting in TOPIC.iter().filter(|s| !s.default.is_empty()) {
-            assert!(find(BROKER, setting.default).is_some(), "{}", setting.name);
+        for key in TOPIC.iter().filter(|s| !s.default.is_empty()) {
+            assert!(find(BROKER, key.default).is_some(), "{}", key.name);
         }
     }
 
     #[test]
-    fn names_are_declared_once() {
+    fn key_names_are_unique() {
         for table in [BROKER, TOPIC] {
             let mut names: Vec<_> = table.iter().map(|s| s.name).collect();
             names.sort_unstable();

@@ -1,74 +1,88 @@
-//! The controllers as the settings name them. Pure.
+//! Parses and validates the members of the controller quorum.
 
 use sakia_protocol::ids::BrokerId;
 
-use super::broker::{Role, bad, missing};
-use super::values::{SettingsError, Values};
+use crate::values::{invalid, missing};
+use crate::{Role, Settings, SettingsError, Values};
 
-/// The maximum number of voters. Five tolerate two failures, and each additional voter slows down commits.
-const VOTERS_MAX: usize = 5;
+/// The maximum size of the controller quorum. Each additional voter slows down every metadata change.
+const MAX_VOTERS: usize = 5;
 
 const VOTERS: &str = "controller.quorum.voters";
 
-/// One controller of the quorum.
+/// A member of the controller quorum.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Voter {
-    /// Its `node.id`.
+    /// The controller's `node.id`.
     pub id: BrokerId,
-    /// Its address.
+    /// The host of the controller's listener.
     pub host: String,
-    /// Its port.
+    /// The port of the controller's listener.
     pub port: u16,
 }
 
-/// Reads them for a node. `controller.quorum.bootstrap.servers` tells a broker enough: where they are.
-pub(super) fn read(values: &Values, me: BrokerId, roles: &[Role]) -> Result<Vec<Voter>, SettingsError> {
-    let place = |text: &str, address: &str, expected: &str| {
+pub(crate) fn parse_voters(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+    config.voters = read(values, config.node_id, &config.roles)?;
+    Ok(())
+}
+
+/// Reads `controller.quorum.voters`, or `controller.quorum.bootstrap.servers` if the former is not set.
+///
+/// Bootstrap servers have no IDs, so each gets the local ID. That is correct for a single controller, and a broker uses
+/// only the addresses.
+fn read(values: &Values, local_id: BrokerId, roles: &[Role]) -> Result<Vec<Voter>, SettingsError> {
+    let parse_address = |text: &str, address: &str, expected: &str| {
         let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?)));
-        parsed.ok_or_else(|| bad(VOTERS, text, expected))
+        parsed.ok_or_else(|| invalid(VOTERS, text, expected))
     };
     let voter = |text: &str| {
-        let expected = "must look like id@host:port";
-        let (id, address) = text.split_once('@').ok_or_else(|| bad(VOTERS, text, expected))?;
-        let id = id.parse().ok().and_then(BrokerId::from_wire).ok_or_else(|| bad(VOTERS, text, expected))?;
-        let (host, port) = place(text, address, expected)?;
+        let expected = "must have the form id@host:port";
+        let (id, address) = text.split_once('@').ok_or_else(|| invalid(VOTERS, text, expected))?;
+        let id = id.parse().ok().and_then(BrokerId::from_wire).ok_or_else(|| invalid(VOTERS, text, expected))?;
+        let (host, port) = parse_address(text, address, expected)?;
         Ok(Voter { id, host, port })
     };
     let voters: Vec<Voter> = values.list(VOTERS).map(voter).collect::<Result<_, _>>()?;
     if !voters.is_empty() {
-        check(&voters, me, roles).map_err(|expected| bad(VOTERS, values.text(VOTERS), expected))?;
+        validate(&voters, local_id, roles).map_err(|expected| invalid(VOTERS, values.text(VOTERS), expected))?;
         return Ok(voters);
     }
-    let places: Vec<Voter> = values
+    let servers: Vec<Voter> = values
         .list("controller.quorum.bootstrap.servers")
-        .map(|text| place(text, text, "must look like host:port").map(|(host, port)| Voter { id: me, host, port }))
+        .map(|text| {
+            parse_address(text, text, "must have the form host:port").map(|(host, port)| Voter {
+                id: local_id,
+                host,
+                port,
+            })
+        })
         .collect::<Result<_, _>>()?;
-    match places.len() {
-        0 => Err(missing(VOTERS, "the controllers, as `3@127.0.0.1:9093`")),
+    match servers.len() {
+        0 => Err(missing(VOTERS, "list the controllers, such as `3@127.0.0.1:9093`")),
         2.. if roles.contains(&Role::Controller) => {
-            Err(missing(VOTERS, "a controller needs the node.id of each of them"))
+            Err(missing(VOTERS, "a controller needs the node.id of every voter"))
         }
-        _ => Ok(places),
+        _ => Ok(servers),
     }
 }
 
-/// What is wrong with a set of controllers.
-fn check(voters: &[Voter], me: BrokerId, roles: &[Role]) -> Result<(), &'static str> {
-    let twice = |same: fn(&Voter, &Voter) -> bool| {
+/// Validates the list of voters. The error describes the requirement that it violates.
+fn validate(voters: &[Voter], local_id: BrokerId, roles: &[Role]) -> Result<(), &'static str> {
+    let has_duplicate = |same: fn(&Voter, &Voter) -> bool| {
         voters.iter().enumerate().any(|(number, voter)| voters.iter().skip(number + 1).any(|other| same(voter, other)))
     };
-    if voters.len() > VOTERS_MAX {
-        return Err("must name five controllers at most: each further one makes every change slower");
+    if voters.len() > MAX_VOTERS {
+        return Err("must list at most five controllers");
     }
-    if twice(|one, other| one.id == other.id) {
-        return Err("must not name a node.id twice");
+    if has_duplicate(|one, other| one.id == other.id) {
+        return Err("must not contain duplicate node IDs");
     }
-    if twice(|one, other| (&one.host, one.port) == (&other.host, other.port)) {
-        return Err("must not name an address twice");
+    if has_duplicate(|one, other| (&one.host, one.port) == (&other.host, other.port)) {
+        return Err("must not contain duplicate addresses");
     }
-    match (roles.contains(&Role::Controller), voters.iter().any(|voter| voter.id == me)) {
-        (true, false) => Err("must name this controller too, with its node.id"),
-        (false, true) => Err("must not name the node.id of this broker: a controller has its own"),
+    match (roles.contains(&Role::Controller), voters.iter().any(|voter| voter.id == local_id)) {
+        (true, false) => Err("must include this controller's node.id"),
+        (false, true) => Err("must not include this broker's node.id; controllers need their own IDs"),
         _ => Ok(()),
     }
 }
@@ -82,28 +96,28 @@ mod tests {
     fn read_as(role: Role, pairs: &[(&str, &str)]) -> Result<Vec<i32>, SettingsError> {
         let texts: BTreeMap<String, String> =
             pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let (values, _) = Values::check(&texts).expect("known keys");
+        let (values, _) = Values::check(&texts).expect("the keys are known");
         read(&values, BrokerId::new(3), &[role]).map(|voters| voters.iter().map(|voter| voter.id.get()).collect())
     }
 
     #[test]
-    fn a_set_of_controllers_is_read_and_a_wrong_one_refused() {
+    fn valid_voter_lists_are_parsed_and_invalid_ones_are_rejected() {
         let read = |role, text| read_as(role, &[(VOTERS, text)]).ok();
         assert_eq!(read(Role::Controller, "3@a:1, 4@b:1,5@a:2"), Some(vec![3, 4, 5]));
-        assert_eq!(read(Role::Controller, "4@a:1,5@b:1"), None, "it names others only");
+        assert_eq!(read(Role::Controller, "4@a:1,5@b:1"), None, "the list omits this controller");
         assert_eq!(read(Role::Broker, "4@a:1,5@b:1"), Some(vec![4, 5]));
-        for wrong in ["3@a:1,4@b:1", "4@a:1,4@b:1", "4@a:1,5@a:1", "4@a", "a:1", "-1@a:1", "4@a:x"] {
-            assert_eq!(read(Role::Broker, wrong), None, "{wrong}");
+        for text in ["3@a:1,4@b:1", "4@a:1,4@b:1", "4@a:1,5@a:1", "4@a", "a:1", "-1@a:1", "4@a:x"] {
+            assert_eq!(read(Role::Broker, text), None, "{text}");
         }
-        assert_eq!(read(Role::Broker, "4@a:1,5@b:1,6@c:1,7@d:1,8@e:1,9@f:1"), None, "too many");
+        assert_eq!(read(Role::Broker, "4@a:1,5@b:1,6@c:1,7@d:1,8@e:1,9@f:1"), None, "too many voters");
     }
 
     #[test]
-    fn addresses_alone_are_enough_for_a_broker_and_for_a_quorum_of_one() {
-        let places = |role, text| read_as(role, &[("controller.quorum.bootstrap.servers", text)]);
-        assert_eq!(places(Role::Broker, "a:1,b:1").map(|voters| voters.len()).ok(), Some(2));
-        assert_eq!(places(Role::Controller, "a:1").ok(), Some(vec![3]));
-        assert!(matches!(places(Role::Controller, "a:1,b:1"), Err(SettingsError::Missing { .. })));
-        assert!(matches!(places(Role::Broker, ""), Err(SettingsError::Missing { .. })));
+    fn bootstrap_servers_suffice_for_a_broker_and_for_a_single_controller() {
+        let servers = |role, text| read_as(role, &[("controller.quorum.bootstrap.servers", text)]);
+        assert_eq!(servers(Role::Broker, "a:1,b:1").map(|voters| voters.len()).ok(), Some(2));
+        assert_eq!(servers(Role::Controller, "a:1").ok(), Some(vec![3]));
+        assert!(matches!(servers(Role::Controller, "a:1,b:1"), Err(SettingsError::Missing { .. })));
+        assert!(matches!(servers(Role::Broker, ""), Err(SettingsError::Missing { .. })));
     }
 }

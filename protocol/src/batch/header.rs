@@ -104,9 +104,10 @@ pub enum HeaderError {
 }
 
 /// Specifies whether the producer or the broker assigned the record timestamps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TimestampType {
     /// The producer assigned a timestamp to each record.
+    #[default]
     CreateTime,
     /// The broker assigned the timestamp. Every record has the max timestamp of the batch.
     LogAppendTime,

@@ -32,7 +32,7 @@ fn prices_come_from_the_config_and_overrides_take_precedence() {
     assert_eq!(puts(&[&["--config", file], &price[..]].concat()).0, "259.20");
     let (dollars, source) = puts(&price);
     assert_eq!(dollars, "259.20");
-    assert!(source.starts_with("as set here"), "{source}");
+    assert!(source.starts_with("configured prices"), "{source}");
 }
 
 #[test]

@@ -125,7 +125,7 @@ fn check_outcome(
             set.change(&mut next);
         }
     }
-    TopicSettings::check_together(&next).map_err(invalid_config)?;
+    TopicSettings::check_together(&next).map_err(|error| invalid_config(error.to_string()))?;
     let settings = defaults.topic_defaults.with(&next).map_err(|error| invalid_config(error.to_string()))?;
     if let Some(topic) = image.topic(id).filter(|topic| settings.tier && !topic.is_tiered()) {
         check_tiered(&topic.name).map_err(invalid_config)?;

@@ -118,7 +118,7 @@ fn plan(
     let configs = configs(topic)?;
     let bad_config = |why: String| ApiError::with_message(ErrorCode::InvalidConfig, why);
     let settings = defaults.topic_defaults.with(&configs).map_err(|error| bad_config(error.to_string()))?;
-    TopicSettings::check_together(&configs).map_err(|why| bad_config(why.to_owned()))?;
+    TopicSettings::check_together(&configs).map_err(|error| bad_config(error.to_string()))?;
     let assignments = if topic.assignments.is_empty() {
         let wanted = wanted(defaults, topic)?;
         place(image, wanted, seed).map_err(|error| unplaced(wanted, &error))?

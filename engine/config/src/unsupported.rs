@@ -1,73 +1,75 @@
-//! Keys that Apache Kafka 4.3 knows and that have nothing to act on here, by the reason. Pure.
+//! The keys of Apache Kafka 4.3 that Sakia does not implement, grouped by reason.
 //!
-//! Where ignoring a key harms nobody it is accepted; where somebody would rely on it, only the value that holds anyway is.
+//! Operators reuse their Kafka config files, so a key is accepted if ignoring it is harmless. If an operator could rely
+//! on the key, only the value that matches Sakia's behavior is accepted.
 
 use std::fmt::Write as _;
 
-/// What setting such a key means.
+/// The outcome of setting an unsupported key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
-    /// It says what holds anyway.
-    Holds,
-    /// Accepted, and changes nothing, for this reason.
+pub(crate) enum Verdict {
+    /// The value describes what Sakia does anyway, so it is accepted silently.
+    MatchesBehavior,
+    /// The key is accepted but has no effect, for the given reason.
     Ignored(&'static str),
-    /// Refused, for this reason.
-    Refused(&'static str),
+    /// The key is rejected for the given reason.
+    Rejected(&'static str),
 }
 
-/// Why settings of plugins change nothing.
-pub(super) const OF_A_PLUGIN: &str = "for a plugin of Kafka; Sakia has its own";
+/// The reason that the keys of Kafka's storage plugins are ignored.
+pub(crate) const PLUGIN_KEY_REASON: &str = "This key configures a Kafka plugin. Sakia has built-in remote storage.";
 
-/// Such keys of one kind.
-pub(super) struct Unused {
-    /// Kafka hands what begins so to its plugins of tiered storage.
-    plugins: &'static [&'static str],
-    /// Reason and names.
+/// The unsupported keys of either brokers or topics.
+pub(crate) struct UnsupportedKeys {
+    /// The prefixes of the keys that Kafka passes to its tiered storage plugins.
+    plugin_prefixes: &'static [&'static str],
+    /// Each reason with the keys that are ignored because of it.
     ignored: &'static [(&'static str, &'static [&'static str])],
-    /// Reason and names, each with the one value that is accepted: Kafka's default.
-    refused: &'static [(&'static str, &'static [(&'static str, &'static str)])],
+    /// Each reason with the keys that are rejected because of it. Each key is paired with Kafka's default, which is the
+    /// only accepted value.
+    rejected: &'static [(&'static str, &'static [(&'static str, &'static str)])],
 }
 
-impl Unused {
-    /// `None` for a key that is not here.
-    pub(super) fn judge(&self, name: &str, value: &str) -> Option<Verdict> {
-        if self.plugins.iter().any(|prefix| name.starts_with(prefix)) {
-            return Some(Verdict::Ignored(OF_A_PLUGIN));
+impl UnsupportedKeys {
+    /// Returns the outcome of setting a key, or `None` if the key is not listed.
+    pub(crate) fn classify(&self, name: &str, value: &str) -> Option<Verdict> {
+        if self.plugin_prefixes.iter().any(|prefix| name.starts_with(prefix)) {
+            return Some(Verdict::Ignored(PLUGIN_KEY_REASON));
         }
         if let Some((reason, _)) = self.ignored.iter().find(|(_, names)| names.contains(&name)) {
             return Some(Verdict::Ignored(reason));
         }
-        self.refused.iter().find_map(|(reason, keys)| {
+        self.rejected.iter().find_map(|(reason, keys)| {
             let (_, default) = keys.iter().find(|(known, _)| *known == name)?;
-            let holds = value.trim().eq_ignore_ascii_case(default);
-            Some(if holds { Verdict::Holds } else { Verdict::Refused(reason) })
+            let is_default = value.trim().eq_ignore_ascii_case(default);
+            Some(if is_default { Verdict::MatchesBehavior } else { Verdict::Rejected(reason) })
         })
     }
 
-    /// A table for `docs/SETTINGS.md`.
-    pub(super) fn markdown(&self) -> String {
-        let mut table = String::from("| other keys of Kafka | effect |\n| --- | --- |\n");
+    /// Renders the keys as a table for `docs/CONFIGURATION.md`.
+    pub(crate) fn markdown(&self) -> String {
+        let mut table = String::from("| Unsupported Kafka keys | Handling |\n| --- | --- |\n");
         for (reason, names) in self.ignored {
             let names: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
-            let _ = writeln!(table, "| {} | accepted, no effect: {reason} |", names.join(", "));
+            let _ = writeln!(table, "| {} | Accepted and ignored. {reason} |", names.join(", "));
         }
-        for (reason, keys) in self.refused {
+        for (reason, keys) in self.rejected {
             let keys = keys.iter().map(|(name, default)| match *default {
                 "" => format!("`{name}`"),
                 default => format!("`{name}` (except `{default}`)"),
             });
-            let _ = writeln!(table, "| {} | refused: {reason} |", keys.collect::<Vec<_>>().join(", "));
+            let _ = writeln!(table, "| {} | Rejected. {reason} |", keys.collect::<Vec<_>>().join(", "));
         }
         table
     }
 }
 
-/// Keys of `server.properties`.
-pub(super) static BROKER_UNUSED: Unused = Unused {
-    plugins: &["rsm.config.", "rlmm.config."],
+/// The unsupported keys of `server.properties`.
+pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
+    plugin_prefixes: &["rsm.config.", "rlmm.config."],
     ignored: &[
         (
-            "There are no transactions yet.",
+            "Transactions are not supported yet.",
             &[
                 "add.partitions.to.txn.retry.backoff.max.ms",
                 "add.partitions.to.txn.retry.backoff.ms",
@@ -84,7 +86,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "There are no share groups yet.",
+            "Share groups are not supported yet.",
             &[
                 "group.share.assignment.interval.ms",
                 "group.share.assignors",
@@ -126,7 +128,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "Only classic consumer groups exist yet.",
+            "Only the classic consumer group protocol is supported.",
             &[
                 "group.consumer.assignment.interval.ms",
                 "group.consumer.assignors",
@@ -158,7 +160,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "Nothing is compacted yet.",
+            "Compaction is not supported yet.",
             &[
                 "log.cleaner.backoff.ms",
                 "log.cleaner.dedupe.buffer.size",
@@ -174,7 +176,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "The slow store is chosen by `remote.log.storage.url`, and `__remote_log_metadata` tells what it holds.",
+            "Tiered storage is built in. Select the store with `remote.log.storage.url`.",
             &[
                 "remote.log.metadata.custom.metadata.max.bytes",
                 "remote.log.metadata.manager.class.name",
@@ -187,7 +189,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "Copies and deletions are bounded by `remote.log.manager.copier.thread.pool.size`; pauses between tries are fixed.",
+            "`remote.log.manager.copier.thread.pool.size` limits copies and deletions. Retry backoff is fixed.",
             &[
                 "remote.log.manager.expiration.thread.pool.size",
                 "remote.log.manager.follower.thread.pool.size",
@@ -198,16 +200,16 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "Only `remote.log.index.file.cache.total.size.bytes` bounds what is kept.",
+            "Only `remote.log.index.file.cache.total.size.bytes` limits the index cache.",
             &["remote.log.index.file.cache.ttl.ms"],
         ),
-        ("A new replica copies all that its leader's disk has.", &["follower.fetch.last.tiered.offset.enable"]),
+        ("A new replica always copies the leader's entire local log.", &["follower.fetch.last.tiered.offset.enable"]),
         (
-            "Reads of the slow store are bounded by the memory that they need.",
+            "Reads from tiered storage are limited by the memory that they use.",
             &["remote.log.reader.max.pending.tasks", "remote.log.reader.threads"],
         ),
         (
-            "There are no quotas yet.",
+            "Quotas are not supported yet.",
             &[
                 "alter.log.dirs.replication.quota.window.num",
                 "alter.log.dirs.replication.quota.window.size.seconds",
@@ -220,15 +222,15 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "Logs keep the producer's bytes.",
+            "Batches are always stored as they were produced.",
             &["compression.gzip.level", "compression.lz4.level", "compression.zstd.level"],
         ),
         (
-            "Only Kafka with ZooKeeper had it: every leader goes back to the preferred replica, however few there are.",
+            "This key applies only to Kafka with ZooKeeper. Any leader imbalance is corrected.",
             &["leader.imbalance.per.broker.percentage"],
         ),
         (
-            "Elections and waits among controllers have limits of their own.",
+            "The controller quorum uses fixed timeouts and limits.",
             &[
                 "controller.quorum.append.linger.ms",
                 "controller.quorum.election.backoff.max.ms",
@@ -242,7 +244,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "The controller's log looks after its own size.",
+            "The size of the metadata log is managed automatically.",
             &[
                 "internal.metadata.delete.delay.millis",
                 "internal.metadata.log.segment.bytes",
@@ -257,7 +259,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "Metrics are at `http.port`.",
+            "Metrics are served in Prometheus format on `http.port`.",
             &[
                 "controller.performance.always.log.threshold.ms",
                 "controller.performance.sample.period.ms",
@@ -271,7 +273,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "Use `shards`: each does its own share of the work.",
+            "Sakia has no thread pools. Use `shards` to set the number of threads.",
             &[
                 "background.threads",
                 "group.coordinator.append.linger.ms",
@@ -284,7 +286,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "There is one fetcher per leader broker, which asks again by itself.",
+            "There is one replica fetcher per leader broker, with fixed backoff and limits.",
             &[
                 "num.replica.fetchers",
                 "replica.fetch.backoff.ms",
@@ -294,7 +296,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "The kernel and fixed bounds look after sockets.",
+            "Sockets use the kernel's defaults and fixed limits.",
             &[
                 "socket.connection.setup.timeout.max.ms",
                 "socket.connection.setup.timeout.ms",
@@ -304,30 +306,31 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "Requests in flight are bounded per connection.",
+            "In-flight requests have a fixed limit per connection.",
             &["max.request.partition.size.limit", "queued.max.request.bytes", "queued.max.requests"],
         ),
-        ("Only replicas have fetch sessions yet.", &["max.incremental.fetch.session.cache.slots"]),
+        ("Only followers use fetch sessions.", &["max.incremental.fetch.session.cache.slots"]),
         (
-            "A request that waits leaves nothing behind to be purged.",
+            "Delayed operations are removed when they complete, so there is nothing to purge.",
             &[
                 "delete.records.purgatory.purge.interval.requests",
                 "fetch.purgatory.purge.interval.requests",
                 "producer.purgatory.purge.interval.requests",
             ],
         ),
-        ("An answer holds at most 55 MiB.", &["fetch.max.bytes"]),
-        ("A segment in use is kept by its readers.", &["log.segment.delete.delay.ms"]),
+        ("The fetch response limit is fixed at 55 MiB.", &["fetch.max.bytes"]),
+        ("The index interval is fixed at Kafka's default of 4096 bytes.", &["log.index.interval.bytes"]),
+        ("A deleted segment remains readable until its readers finish.", &["log.segment.delete.delay.ms"]),
         (
-            "Segments grow in place, their indexes with them, and roll without jitter.",
+            "Segments and indexes are not preallocated, and segments roll without jitter.",
             &["log.index.size.max.bytes", "log.preallocate", "log.roll.jitter.hours", "log.roll.jitter.ms"],
         ),
         (
-            "Recovery points are saved at rolls and stops.",
+            "Recovery points are saved when a segment rolls and at shutdown.",
             &["log.flush.offset.checkpoint.interval.ms", "log.flush.start.offset.checkpoint.interval.ms"],
         ),
         (
-            "`__consumer_offsets` is stored like any other topic, except that retention never applies to it. Its timeouts are fixed.",
+            "`__consumer_offsets` uses the topic defaults without retention, and its timeouts are fixed.",
             &[
                 "offsets.commit.timeout.ms",
                 "offsets.load.buffer.size",
@@ -336,20 +339,20 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
                 "offsets.topic.segment.bytes",
             ],
         ),
-        ("Brokers use the first client listener.", &["inter.broker.listener.name"]),
-        ("There is no authorizer that a listener would wait for.", &["early.start.listeners"]),
+        ("Brokers connect to each other through the first client listener.", &["inter.broker.listener.name"]),
+        ("Listeners never wait for an authorizer, because there is none.", &["early.start.listeners"]),
         (
-            "One data folder for now: a broker whose disk fails ends.",
+            "Only one log directory is supported, and the broker exits if it fails.",
             &["log.dir.failure.timeout.ms", "num.replica.alter.log.dirs.threads"],
         ),
-        ("A clean stop hands over what the broker leads.", &["controlled.shutdown.enable"]),
+        ("A clean shutdown always transfers leadership to other brokers.", &["controlled.shutdown.enable"]),
         (
-            "A broker tries to register for as long as it runs.",
+            "A broker retries its registration indefinitely.",
             &["initial.broker.registration.timeout.ms", "server.max.startup.time.ms"],
         ),
-        ("Waits between brokers have limits of their own.", &["request.timeout.ms"]),
+        ("Requests between brokers use fixed timeouts.", &["request.timeout.ms"]),
         (
-            "Inner workings of Apache Kafka.",
+            "This key is internal to Apache Kafka.",
             &[
                 "log.initial.task.delay.ms",
                 "producer.id.expiration.check.interval.ms",
@@ -358,20 +361,23 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
                 "unstable.feature.versions.enable",
             ],
         ),
-        ("There are no ACLs yet.", &["allow.everyone.if.no.acl.found", "super.users"]),
+        ("ACLs are not supported yet.", &["allow.everyone.if.no.acl.found", "super.users"]),
         (
-            "The store is chosen by `remote.wal.storage.url`.",
+            "The remote WAL is built in. Select the store with `remote.wal.storage.url`.",
             &[
                 "remote.log.wal.storage.manager.class.name",
                 "remote.log.wal.storage.manager.class.path",
                 "remote.log.wal.storage.manager.impl.prefix",
             ],
         ),
-        ("Shards lend bytes; no pool is needed.", &["remote.wal.log.manager.thread.pool.size"]),
-    ],
-    refused: &[
         (
-            "There is no TLS yet.",
+            "Shards pass records directly to the combiner, so there is no thread pool.",
+            &["remote.wal.log.manager.thread.pool.size"],
+        ),
+    ],
+    rejected: &[
+        (
+            "TLS is not supported yet.",
             &[
                 ("security.inter.broker.protocol", "PLAINTEXT"),
                 ("security.providers", ""),
@@ -401,7 +407,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "There is no SASL yet.",
+            "SASL is not supported yet.",
             &[
                 ("connection.failed.authentication.delay.ms", "100"),
                 ("connections.max.reauth.ms", "0"),
@@ -467,7 +473,7 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
             ],
         ),
         (
-            "There are no ACLs yet.",
+            "ACLs are not supported yet.",
             &[
                 ("authorizer.class.name", ""),
                 (
@@ -476,81 +482,90 @@ pub(super) static BROKER_UNUSED: Unused = Unused {
                 ),
             ],
         ),
-        ("There are no quotas yet.", &[("client.quota.callback.class", "")]),
-        ("There are no transactions yet.", &[("transaction.two.phase.commit.enable", "false")]),
+        ("Quotas are not supported yet.", &[("client.quota.callback.class", "")]),
+        ("Transactions are not supported yet.", &[("transaction.two.phase.commit.enable", "false")]),
         (
-            "Classes of Java cannot be loaded.",
+            "Java classes cannot be loaded.",
             &[("alter.config.policy.class.name", ""), ("config.providers", ""), ("create.topic.policy.class.name", "")],
         ),
         ("Use `node.id`.", &[("broker.id", "-1")]),
-        ("Logs keep the producer's bytes.", &[("compression.type", "producer")]),
-        ("Topics can always be deleted.", &[("delete.topic.enable", "true")]),
+        ("Batches are always stored as they were produced.", &[("compression.type", "producer")]),
+        ("Topic deletion cannot be disabled.", &[("delete.topic.enable", "true")]),
         (
-            "Connections are bounded by `max.connections` alone.",
+            "The only connection limit is `max.connections`.",
             &[
                 ("max.connection.creation.rate", "2147483647"),
                 ("max.connections.per.ip", "2147483647"),
                 ("max.connections.per.ip.overrides", ""),
             ],
         ),
-        ("The set of controllers cannot change.", &[("controller.quorum.auto.join.enable", "false")]),
-        ("One data folder for now; use `log.dirs`.", &[("cordoned.log.dirs", ""), ("metadata.log.dir", "")]),
+        ("The controller quorum is static.", &[("controller.quorum.auto.join.enable", "false")]),
         (
-            "It is fixed at Kafka's default.",
+            "Only one log directory is supported. Use `log.dirs`.",
+            &[("cordoned.log.dirs", ""), ("metadata.log.dir", "")],
+        ),
+        (
+            "The value is fixed at Kafka's default.",
             &[("offset.metadata.max.bytes", "4096"), ("producer.id.expiration.ms", "86400000")],
         ),
-        ("There is no ZooKeeper; set `controller.quorum.voters`.", &[("zookeeper.connect", "")]),
+        ("ZooKeeper is not supported. Use `controller.quorum.voters`.", &[("zookeeper.connect", "")]),
     ],
 };
 
-/// Keys of a topic.
-pub(super) static TOPIC_UNUSED: Unused = Unused {
-    plugins: &[],
+/// The unsupported topic keys.
+pub(crate) static UNSUPPORTED_TOPIC_KEYS: UnsupportedKeys = UnsupportedKeys {
+    plugin_prefixes: &[],
     ignored: &[
         (
-            "Logs keep the producer's bytes.",
+            "Batches are always stored as they were produced.",
             &["compression.gzip.level", "compression.lz4.level", "compression.zstd.level"],
         ),
         (
-            "Nothing is compacted yet.",
+            "Compaction is not supported yet.",
             &["delete.retention.ms", "max.compaction.lag.ms", "min.cleanable.dirty.ratio", "min.compaction.lag.ms"],
         ),
-        ("A segment in use is kept by its readers.", &["file.delete.delay.ms"]),
+        ("The index interval is fixed at Kafka's default of 4096 bytes.", &["index.interval.bytes"]),
+        ("A deleted segment remains readable until its readers finish.", &["file.delete.delay.ms"]),
         (
-            "Segments grow in place, their indexes with them, and roll without jitter.",
+            "Segments and indexes are not preallocated, and segments roll without jitter.",
             &["preallocate", "segment.index.bytes", "segment.jitter.ms"],
         ),
-        ("Inner workings of Apache Kafka.", &["internal.segment.bytes"]),
+        ("This key is internal to Apache Kafka.", &["internal.segment.bytes"]),
     ],
-    refused: &[(
-        "There are no quotas yet.",
+    rejected: &[(
+        "Quotas are not supported yet.",
         &[("follower.replication.throttled.replicas", ""), ("leader.replication.throttled.replicas", "")],
     )],
 };
 
 #[cfg(test)]
 mod tests {
-    use super::super::table::{BROKER, TOPIC, find};
     use super::*;
+    use crate::{BROKER, TOPIC, find};
 
     #[test]
-    fn every_key_of_kafka_has_one_status() {
+    fn every_kafka_key_is_either_supported_or_listed_as_unsupported() {
         let broker = include_str!("../testdata/kafka-4.3.1-broker.txt");
         let topic = include_str!("../testdata/kafka-4.3.1-topic.txt");
-        for (names, table, unused) in [(broker, BROKER, &BROKER_UNUSED), (topic, TOPIC, &TOPIC_UNUSED)] {
-            assert!(names.lines().count() > 30, "the list is whole");
+        for (names, table, unsupported) in
+            [(broker, BROKER, &UNSUPPORTED_BROKER_KEYS), (topic, TOPIC, &UNSUPPORTED_TOPIC_KEYS)]
+        {
+            assert!(names.lines().count() > 30, "the key list is incomplete");
             for name in names.lines() {
-                let is_used = find(table, name).is_some();
-                assert!(is_used != unused.judge(name, "").is_some(), "{name} has no status, or two");
+                let is_supported = find(table, name).is_some();
+                assert!(
+                    is_supported != unsupported.classify(name, "").is_some(),
+                    "{name} must be either supported or unsupported"
+                );
             }
         }
     }
 
     #[test]
-    fn a_refused_key_may_say_what_holds_anyway() {
-        let judge = |value| BROKER_UNUSED.judge("delete.topic.enable", value);
-        assert_eq!(judge("true"), Some(Verdict::Holds));
-        assert!(matches!(judge("false"), Some(Verdict::Refused(_))));
-        assert_eq!(BROKER_UNUSED.judge("delete.topic.enabled", "true"), None);
+    fn rejected_key_is_accepted_with_its_default_value() {
+        let classify = |value| UNSUPPORTED_BROKER_KEYS.classify("delete.topic.enable", value);
+        assert_eq!(classify("true"), Some(Verdict::MatchesBehavior));
+        assert!(matches!(classify("false"), Some(Verdict::Rejected(_))));
+        assert_eq!(UNSUPPORTED_BROKER_KEYS.classify("delete.topic.enabled", "true"), None);
     }
 }

@@ -1,0 +1,867 @@
+//! The keys of `server.properties`, for both brokers and controllers.
+
+use std::time::Duration;
+
+use super::{Effect, I32, I64, Kind, Setting, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms};
+use crate::{PUTS_IN_FLIGHT_MAX, broker, listeners, tiered, voters, wal};
+
+/// The supported keys of `server.properties`, in the order in which they are applied.
+pub static BROKER: &[Setting] = &[
+    // Identity and listeners
+    key(
+        "process.roles",
+        Kind::List,
+        "broker",
+        Effect::Parse(broker::parse_roles),
+        "The role of this process: `broker` or `controller`. One process cannot have both roles.",
+    ),
+    key(
+        "node.id",
+        int(0, I32),
+        "",
+        Effect::Parse(broker::parse_node_id),
+        "The ID of this process, which must be unique among all brokers and controllers. Required.",
+    ),
+    key(
+        "broker.rack",
+        Kind::Text,
+        "",
+        Effect::Set(|c, v| c.rack = v.optional_text()),
+        "The rack or availability zone of this broker. Replicas are spread across racks, and consumers can fetch \
+         from a replica in their own rack.",
+    ),
+    key(
+        "listener.security.protocol.map",
+        Kind::List,
+        "",
+        Effect::Parse(listeners::require_plaintext),
+        "The security protocol of each listener, as `NAME:PROTOCOL`. The process does not start unless every \
+         listener in use is `PLAINTEXT`.",
+    ),
+    key(
+        "listeners",
+        Kind::List,
+        "PLAINTEXT://:9092",
+        Effect::Parse(listeners::parse_listeners),
+        "The addresses to listen on, as `NAME://host:port`.",
+    ),
+    key(
+        "controller.listener.names",
+        Kind::List,
+        "CONTROLLER",
+        Effect::ParsedWith("listeners"),
+        "The names of the listeners that the controller uses.",
+    ),
+    key(
+        "advertised.listeners",
+        Kind::List,
+        "",
+        Effect::Parse(listeners::parse_advertised),
+        "The addresses that clients use to connect to this broker. Required if a listener binds a wildcard address.",
+    ),
+    key(
+        "controller.quorum.voters",
+        Kind::List,
+        "",
+        Effect::Parse(voters::parse_voters),
+        "The controllers, as `id@host:port`. List one, three or five, and use the same list on every node. The set \
+         of IDs cannot change after the cluster is created.",
+    ),
+    key(
+        "controller.quorum.bootstrap.servers",
+        Kind::List,
+        "",
+        Effect::ParsedWith("controller.quorum.voters"),
+        "The controller addresses, as `host:port`, used if `controller.quorum.voters` is not set. This is \
+         sufficient for brokers and for a single controller.",
+    ),
+    key(
+        "log.dirs",
+        Kind::List,
+        "",
+        Effect::Parse(broker::parse_log_dir),
+        "The directory in which this process stores its data. Only one directory is supported. Required.",
+    ),
+    key("log.dir", Kind::List, "", Effect::Synonym { of: "log.dirs", scale: 1 }, "Used if `log.dirs` is not set."),
+    // HTTP endpoint
+    key(
+        "http.port",
+        int(0, 65_535),
+        "9644",
+        Effect::Parse(broker::parse_http_address),
+        "The port of `/metrics` and the status page. 0 disables both.",
+    ),
+    key(
+        "http.host",
+        Kind::Text,
+        "127.0.0.1",
+        Effect::ParsedWith("http.port"),
+        "The address on which `/metrics` and the status page are served.",
+    ),
+    key(
+        "metrics.partitions.enable",
+        Kind::Boolean,
+        "false",
+        Effect::Set(|c, v| c.partition_series = v.is_true()),
+        "Whether `/metrics` includes the size, segment count, offsets and replication state of each partition.",
+    ),
+    // Threads and memory
+    key(
+        "shards",
+        int(1, 64),
+        "1",
+        Effect::Set(|c, v| c.shards = v.usize()),
+        "The number of shards. Each shard is a thread that owns a share of the broker's connections and partitions.",
+    ),
+    key(
+        "shard.cpus",
+        Kind::List,
+        "",
+        Effect::Parse(broker::parse_shard_cpus),
+        "The CPUs to pin the shards to, one CPU number per shard. By default, shards are not pinned.",
+    ),
+    key(
+        "combiner.cpu",
+        Kind::Text,
+        "",
+        Effect::Parse(broker::parse_combiner_cpu),
+        "The CPU to pin the combiner thread to, which uploads WAL objects. By default, it is not pinned.",
+    ),
+    key(
+        "memory.tail.bytes",
+        bytes(16 << 20, 1 << 40),
+        "536870912",
+        Effect::Set(|c, v| c.tail_bytes = v.usize()),
+        "The total memory of all shards for buffering the most recent records of their logs.",
+    ),
+    key(
+        "memory.wal.index.bytes",
+        bytes(1 << 20, 1 << 40),
+        "67108864",
+        Effect::Set(|c, v| c.wal_index_bytes = v.usize()),
+        "The total memory of all shards for the WAL index, in which leaders track uploaded WAL objects. A follower \
+         that is further behind than the index reaches uses direct replication. At 100 objects per second, 64 MiB \
+         covers an hour if every object has records of 100 partitions, or 7 minutes with 1,000 partitions.",
+    ),
+    // Topic creation and topic defaults
+    key(
+        "auto.create.topics.enable",
+        Kind::Boolean,
+        "true",
+        Effect::Set(|c, v| c.auto_create = v.is_true()),
+        "Whether a topic is created automatically when a client requests metadata for it.",
+    ),
+    key(
+        "num.partitions",
+        int(1, 10_000),
+        "1",
+        Effect::Set(|c, v| c.partitions_default = v.usize()),
+        "The default number of partitions of a new topic. CreateTopics uses the controller's value. Automatic \
+         creation uses the broker's value if it is set, and the controller's otherwise.",
+    ),
+    key(
+        "default.replication.factor",
+        int(1, 100),
+        "1",
+        Effect::Set(|c, v| c.replication_default = v.usize()),
+        "The default replication factor of a new topic. CreateTopics uses the controller's value. Automatic \
+         creation uses the broker's value if it is set, and the controller's otherwise.",
+    ),
+    key(
+        "min.insync.replicas",
+        int(1, 100),
+        "1",
+        Effect::TopicDefault,
+        "The minimum number of in-sync replicas for a write with `acks=all` to succeed. Use the same value on \
+         brokers and controllers, because leader elections depend on it.",
+    ),
+    key(
+        "message.max.bytes",
+        bytes(61, 64 << 20),
+        "1048588",
+        Effect::TopicDefault,
+        "The maximum size of a record batch.",
+    ),
+    key(
+        "log.segment.bytes",
+        bytes(1 << 20, I32),
+        "1073741824",
+        Effect::TopicDefault,
+        "The size at which a log segment is rolled.",
+    ),
+    key("log.roll.ms", ms(1, I64), "604800000", Effect::TopicDefault, "The age at which a log segment is rolled."),
+    key(
+        "log.roll.hours",
+        int(1, I32),
+        "",
+        Effect::Synonym { of: "log.roll.ms", scale: 3_600_000 },
+        "The age in hours at which a log segment is rolled. Used if `log.roll.ms` is not set.",
+    ),
+    key(
+        "log.retention.ms",
+        ms(-1, I64),
+        "604800000",
+        Effect::TopicDefault,
+        "How long records are retained. -1 disables the time limit.",
+    ),
+    key(
+        "log.retention.minutes",
+        int(-1, I32),
+        "",
+        Effect::Synonym { of: "log.retention.ms", scale: 60_000 },
+        "The retention time in minutes. Used if `log.retention.ms` is not set.",
+    ),
+    key(
+        "log.retention.hours",
+        int(-1, I32),
+        "",
+        Effect::Synonym { of: "log.retention.ms", scale: 3_600_000 },
+        "The retention time in hours. Used if neither `log.retention.ms` nor `log.retention.minutes` is set.",
+    ),
+    key(
+        "log.retention.bytes",
+        bytes(-1, I64),
+        "-1",
+        Effect::TopicDefault,
+        "The size of a partition above which its oldest segments are deleted. -1 disables the size limit.",
+    ),
+    key(
+        "log.retention.check.interval.ms",
+        ms(100, I64),
+        "300000",
+        Effect::Set(|c, v| c.retention_check = v.millis()),
+        "How often logs are checked for segments to delete.",
+    ),
+    key(
+        "log.flush.interval.messages",
+        int(1, I64),
+        "9223372036854775807",
+        Effect::TopicDefault,
+        "The number of unsynced records at which a log is synced to disk.",
+    ),
+    key(
+        "log.flush.interval.ms",
+        ms(1, I64),
+        "9223372036854775807",
+        Effect::TopicDefault,
+        "The time after which written records are synced to disk.",
+    ),
+    key(
+        "log.flush.scheduler.interval.ms",
+        ms(1, I64),
+        "",
+        Effect::Synonym { of: "log.flush.interval.ms", scale: 1 },
+        "Used if `log.flush.interval.ms` is not set.",
+    ),
+    key(
+        "log.message.timestamp.type",
+        TIMESTAMP_TYPES,
+        "CreateTime",
+        Effect::TopicDefault,
+        "Whether record timestamps are set by the producer (`CreateTime`) or by the broker (`LogAppendTime`).",
+    ),
+    key(
+        "log.message.timestamp.before.max.ms",
+        ms(0, I64),
+        "9223372036854775807",
+        Effect::TopicDefault,
+        "How far a record's timestamp may be behind the broker's clock.",
+    ),
+    key(
+        "log.message.timestamp.after.max.ms",
+        ms(0, I64),
+        "3600000",
+        Effect::TopicDefault,
+        "How far a record's timestamp may be ahead of the broker's clock.",
+    ),
+    key(
+        "log.cleanup.policy",
+        Kind::OneOf(&["delete"]),
+        "delete",
+        Effect::Fixed,
+        "The cleanup policy. Compaction is not supported yet.",
+    ),
+    // Replication and leader election
+    key(
+        "replica.lag.time.max.ms",
+        ms(100, I64),
+        "30000",
+        Effect::Set(|c, v| c.replica.lag_max = v.millis()),
+        "How long a follower may lag behind its leader before it is removed from the ISR.",
+    ),
+    key(
+        "replica.fetch.wait.max.ms",
+        ms(1, 60_000),
+        "500",
+        Effect::Set(|c, v| c.replica.fetch_wait_max = v.millis()),
+        "The maximum time that a follower's fetch request waits for new records.",
+    ),
+    key(
+        "replica.fetch.max.bytes",
+        bytes(1024, I32),
+        "1048576",
+        Effect::Set(|c, v| c.replica.partition_bytes = v.usize()),
+        "The maximum number of bytes that a follower fetches per partition in one request.",
+    ),
+    key(
+        "replica.fetch.response.max.bytes",
+        bytes(1024, I32),
+        "10485760",
+        Effect::Set(|c, v| c.replica.response_bytes = v.usize()),
+        "The maximum number of bytes that a follower fetches in one request.",
+    ),
+    key(
+        "replica.high.watermark.checkpoint.interval.ms",
+        ms(100, I64),
+        "5000",
+        Effect::Set(|c, v| c.replica.checkpoint_interval = v.millis()),
+        "How often high watermarks are saved to disk.",
+    ),
+    key(
+        "replica.selector.class",
+        Kind::OneOf(&[
+            "",
+            "org.apache.kafka.common.replica.LeaderSelector",
+            "org.apache.kafka.common.replica.RackAwareReplicaSelector",
+        ]),
+        "",
+        Effect::Set(|c, v| c.replica.rack_aware = v.text().ends_with("RackAwareReplicaSelector")),
+        "Selects the replica that a consumer fetches from. `RackAwareReplicaSelector` directs a consumer to a \
+         replica in its `client.rack`. By default, consumers fetch from the leader.",
+    ),
+    key(
+        "unclean.leader.election.enable",
+        Kind::OneOf(&["false"]),
+        "false",
+        Effect::Fixed,
+        "Whether an out-of-sync replica may be elected leader automatically. This cannot be enabled yet.",
+    ),
+    key(
+        "auto.leader.rebalance.enable",
+        Kind::Boolean,
+        "true",
+        Effect::Parse(broker::parse_leader_rebalance),
+        "Whether the controller periodically moves leadership back to each partition's preferred (first) replica if \
+         that replica is in sync. No acknowledged records are lost. Set this on controllers.",
+    ),
+    key(
+        "leader.imbalance.check.interval.seconds",
+        int(1, I32),
+        "300",
+        Effect::ParsedWith("auto.leader.rebalance.enable"),
+        "How often the controller checks for partitions that are not led by their preferred replica. Set this on \
+         controllers.",
+    ),
+    key(
+        "broker.session.timeout.ms",
+        ms(200, 600_000),
+        "9000",
+        Effect::Set(|c, v| c.session_timeout = v.millis()),
+        "How long the controller waits for a heartbeat before it fences a broker. Use the same value on brokers and \
+         controllers.",
+    ),
+    key(
+        "broker.heartbeat.interval.ms",
+        ms(50, 60_000),
+        "500",
+        Effect::Parse(broker::parse_heartbeat_interval),
+        "How often a broker sends a heartbeat to the controller. It must be at most half of \
+         `broker.session.timeout.ms`.",
+    ),
+    // Consumer groups
+    key(
+        "offsets.topic.num.partitions",
+        int(1, 1000),
+        "50",
+        Effect::Set(|c, v| c.groups.partitions = v.usize()),
+        "The number of partitions of `__consumer_offsets`.",
+    ),
+    key(
+        "offsets.topic.replication.factor",
+        int(1, 100),
+        "3",
+        Effect::Set(|c, v| c.groups.replication_factor = v.usize()),
+        "The replication factor of `__consumer_offsets`. With fewer brokers, the topic is not created and consumer \
+         groups do not work.",
+    ),
+    key(
+        "offsets.retention.minutes",
+        int(1, I32),
+        "10080",
+        Effect::Set(|c, v| c.groups.offsets_retention = Duration::from_secs(v.u64() * 60)),
+        "How long the committed offsets of an empty group are retained.",
+    ),
+    key(
+        "group.initial.rebalance.delay.ms",
+        ms(0, 600_000),
+        "3000",
+        Effect::Set(|c, v| c.groups.initial_delay = v.millis()),
+        "How long the coordinator waits for more members to join an empty group before its first rebalance.",
+    ),
+    key(
+        "group.min.session.timeout.ms",
+        ms(1, I32),
+        "6000",
+        Effect::Set(|c, v| c.groups.session_min = v.millis()),
+        "The minimum session timeout that a group member may request.",
+    ),
+    key(
+        "group.max.session.timeout.ms",
+        ms(1, I32),
+        "1800000",
+        Effect::Set(|c, v| c.groups.session_max = v.millis()),
+        "The maximum session timeout that a group member may request.",
+    ),
+    key(
+        "group.max.size",
+        int(1, 100_000),
+        "10000",
+        Effect::Set(|c, v| c.groups.members_max = v.usize()),
+        "The maximum number of members in a group.",
+    ),
+    // Connections
+    key(
+        "socket.request.max.bytes",
+        bytes(1024, 1 << 30),
+        "104857600",
+        Effect::Set(|c, v| c.request_bytes_max = v.usize()),
+        "The maximum size of a request.",
+    ),
+    key(
+        "connections.max.idle.ms",
+        ms(1000, I64),
+        "600000",
+        Effect::Set(|c, v| c.idle_max = v.millis()),
+        "How long a connection may be idle before it is closed.",
+    ),
+    key(
+        "max.connections",
+        int(1, 1_000_000),
+        "20000",
+        Effect::Set(|c, v| c.connections_max = v.usize()),
+        "The maximum number of open connections to this broker.",
+    ),
+    // Remote WAL (KIP-1176)
+    key(
+        "remote.log.wal.storage.system.enable",
+        Kind::Boolean,
+        "false",
+        Effect::Set(|c, v| c.wal.enabled = v.is_true()),
+        "Whether this broker uses the remote WAL (KIP-1176), which replicates records through an object store. If \
+         `false`, all topics use direct replication, regardless of their own configuration.",
+    ),
+    key(
+        "log.remote.wal.storage.enable",
+        Kind::Boolean,
+        "false",
+        Effect::TopicDefault,
+        "Whether topics use the remote WAL by default.",
+    ),
+    key(
+        "remote.wal.storage.url",
+        Kind::Text,
+        "",
+        Effect::Parse(wal::parse_url),
+        "The location of the remote WAL: `s3://bucket/prefix?endpoint=…&region=…&path-style=true`, \
+         `gs://bucket/prefix`, `az://account/container/prefix`, or `file:///dir` for an existing directory on a \
+         volume that all brokers mount at that path. For one bucket per zone, use \
+         `az1=s3://bucket1/prefix,az2=s3://bucket2/prefix`, in the same order on all brokers and with new buckets \
+         added last. A broker writes to the bucket of its `broker.rack` and reads from all of them. **Use one \
+         prefix per cluster:** Sakia deletes the WAL objects of any other cluster under its prefix. If the store \
+         requires it, add `&checksum=crc32c` to have each upload verified (0.1 ms of CPU time per MiB) or \
+         `&sign-payload=true` to sign request bodies (12 ms per MiB on CPUs without SHA instructions).",
+    ),
+    key(
+        "remote.wal.store.threads",
+        int(1, 16),
+        "1",
+        Effect::Set(|c, v| c.wal.store_threads = v.usize()),
+        "The number of threads in the client of each object store.",
+    ),
+    key(
+        "remote.wal.put.hedge.max.percent",
+        int(0, 100),
+        "2",
+        Effect::Set(|c, v| c.wal.put_hedge_percent = v.u64()),
+        "The maximum percentage of PUT requests that are hedged, that is, sent a second time when they take longer \
+         than the 95th percentile. Both requests are billed. 0 disables hedging.",
+    ),
+    key(
+        "remote.wal.get.hedge.max.percent",
+        int(0, 100),
+        "2",
+        Effect::Set(|c, v| c.wal.get_hedge_percent = v.u64()),
+        "The maximum percentage of a follower's GET requests that are hedged. 0 disables hedging.",
+    ),
+    key(
+        "remote.wal.log.manager.combiner.task.interval.ms",
+        ms(1, 1000),
+        "10",
+        Effect::Set(|c, v| c.wal.interval = v.millis()),
+        "The interval between WAL object uploads. After an idle period, it starts with the first record. It must be \
+         at most a quarter of `remote.wal.fallback.after.ms`.",
+    ),
+    key(
+        "remote.wal.log.manager.combiner.task.upload.bytes",
+        bytes(4096, 8 << 20),
+        "524288",
+        Effect::Set(|c, v| c.wal.upload_bytes = v.usize()),
+        "The size at which a WAL object is uploaded without waiting for the end of the interval.",
+    ),
+    key(
+        "remote.wal.log.manager.combiner.thread.pool.size",
+        int(1, PUTS_IN_FLIGHT_MAX),
+        "4",
+        Effect::Set(|c, v| c.wal.puts_in_flight = v.usize()),
+        "The maximum number of concurrent WAL object uploads, across all topics.",
+    ),
+    key(
+        "remote.wal.log.manager.combiner.queue.size",
+        bytes(1 << 20, 1 << 40),
+        "134217728",
+        Effect::Set(|c, v| c.wal.queue_bytes = v.usize()),
+        "The maximum number of bytes that wait to be uploaded. At the limit, followers fall back to direct \
+         replication.",
+    ),
+    key(
+        "remote.wal.fallback.after.ms",
+        ms(40, 600_000),
+        "1000",
+        Effect::Set(|c, v| c.wal.fallback_after = v.millis()),
+        "How long records may wait for their upload before followers fall back to direct replication.",
+    ),
+    key(
+        "remote.wal.object.move.after.ms",
+        ms(-1, I64),
+        "300000",
+        Effect::Set(|c, v| c.wal.object_move_after = v.optional_millis()),
+        "How long a partition with `remote.wal.ack=object` may have no live replica before the controller reassigns \
+         it to another broker, which recovers it from the object store. -1 disables this. Set this on controllers.",
+    ),
+    key(
+        "remote.wal.object.allow.zonal",
+        Kind::Boolean,
+        "false",
+        Effect::Set(|c, v| c.wal.allow_zonal = v.is_true()),
+        "Whether topics with one replica may use `remote.wal.ack=object` on a single-zone store, such as S3 Express \
+         One Zone or a volume. Their records are lost if that zone is lost.",
+    ),
+    key(
+        "remote.wal.object.allow.untiered",
+        Kind::Boolean,
+        "false",
+        Effect::Set(|c, v| c.wal.allow_untiered = v.is_true()),
+        "Whether topics may use `remote.wal.ack=object` without `remote.storage.enable`. The remote WAL then stores \
+         their records for the entire retention period. Set this on controllers.",
+    ),
+    key(
+        "remote.wal.retention.ms",
+        ms(1000, I64),
+        "3600000",
+        Effect::Set(|c, v| c.wal.retention = v.millis()),
+        "How long WAL objects and their records in `__remote_wal_log_metadata` are retained. Segments of tiered \
+         topics with `remote.wal.ack=object` are rolled after being open for this long, so that they can be tiered \
+         and their WAL objects deleted.",
+    ),
+    key(
+        "remote.wal.read.replica.enable",
+        Kind::Boolean,
+        "false",
+        Effect::Parse(wal::parse_read_replica),
+        "Whether this broker is a read replica. A read replica is not assigned any partitions. It copies records \
+         from the remote WAL and serves consumers in its zone, which leaders direct to it based on \
+         `RackAwareReplicaSelector` and `client.rack`.",
+    ),
+    key(
+        "remote.wal.read.replica.retention.ms",
+        ms(1000, I64),
+        "3600000",
+        Effect::ParsedWith("remote.wal.read.replica.enable"),
+        "How long a read replica retains records, unless the topic's retention is shorter. Consumers of older \
+         records are directed to the leader.",
+    ),
+    key(
+        "remote.wal.compression.type",
+        WAL_CODECS,
+        "none",
+        Effect::TopicDefault,
+        "The default compression codec for records in WAL objects. Batches that the producer compressed are not \
+         compressed again, and logs always store batches as they were produced.",
+    ),
+    key(
+        "remote.wal.put.rate.max",
+        int(0, 100_000),
+        "0",
+        Effect::Set(|c, v| c.wal.ceiling.puts_second_max = Some(v.u32()).filter(|rate| *rate > 0)),
+        "The maximum number of WAL PUT requests per second from this broker. To stay within it, uploads are delayed \
+         and combined into larger objects, for at most a quarter of `remote.wal.fallback.after.ms`. If that is not \
+         enough, the broker exceeds the limit and reports it. 0 means unlimited.",
+    ),
+    key(
+        "remote.wal.monthly.budget.usd",
+        Kind::Dollars,
+        "0",
+        Effect::Set(|c, v| c.wal.ceiling.dollars_month_max = Some(v.dollars()).filter(|budget| *budget > 0.0)),
+        "This broker's budget for a month of 720 hours, as calculated by `sakia cost explain` but excluding tiered \
+         storage. The budget is spread evenly over time and enforced in the same way as `remote.wal.put.rate.max`. \
+         0 means unlimited.",
+    ),
+    key(
+        "remote.wal.price.source",
+        Kind::Text,
+        "S3 Express One Zone us-east-1, aws.amazon.com/s3/pricing, 2025-04",
+        Effect::Parse(wal::parse_price_source),
+        "The provider, source and date of the `remote.wal.price.*` values. It is shown in every cost report.",
+    ),
+    key(
+        "remote.wal.price.puts.1000",
+        Kind::Dollars,
+        "0.00113",
+        Effect::Set(|c, v| c.wal.prices.puts_1000 = v.dollars()),
+        "The price of 1,000 PUT or LIST requests to the remote WAL.",
+    ),
+    key(
+        "remote.wal.price.gets.1000",
+        Kind::Dollars,
+        "0.00003",
+        Effect::Set(|c, v| c.wal.prices.gets_1000 = v.dollars()),
+        "The price of 1,000 GET requests to the remote WAL.",
+    ),
+    key(
+        "remote.wal.price.written.gib",
+        Kind::Dollars,
+        "0.0032",
+        Effect::Set(|c, v| c.wal.prices.written_gib = v.dollars()),
+        "The price of writing one GiB to the remote WAL.",
+    ),
+    key(
+        "remote.wal.price.read.gib",
+        Kind::Dollars,
+        "0.0006",
+        Effect::Set(|c, v| c.wal.prices.read_gib = v.dollars()),
+        "The price of reading one GiB from the remote WAL.",
+    ),
+    key(
+        "remote.wal.price.kept.gib.month",
+        Kind::Dollars,
+        "0.11",
+        Effect::Set(|c, v| c.wal.prices.kept_gib_month = v.dollars()),
+        "The price of storing one GiB in the remote WAL for a month.",
+    ),
+    key(
+        "remote.wal.price.cross.zone.gib",
+        Kind::Dollars,
+        "0.02",
+        Effect::Set(|c, v| c.wal.prices.cross_zone_gib = v.dollars()),
+        "The price of transferring one GiB between zones, including the charges for both sender and receiver.",
+    ),
+    // Tiered storage (KIP-405)
+    key(
+        "remote.log.storage.system.enable",
+        Kind::Boolean,
+        "false",
+        Effect::Set(|c, v| (c.tier.enabled, c.topic_defaults.has_tier) = (v.is_true(), v.is_true())),
+        "Whether tiered storage (KIP-405) is available to topics with `remote.storage.enable`. Set this on brokers \
+         and controllers.",
+    ),
+    key(
+        "remote.log.storage.url",
+        Kind::Text,
+        "",
+        Effect::Set(|c, v| c.tier.url = v.text().to_owned()),
+        "The location of tiered storage, in the format of `remote.wal.storage.url` but without per-zone buckets. It \
+         must be the same on all brokers and must not be under a prefix of the remote WAL.",
+    ),
+    key(
+        "remote.log.storage.request.timeout.ms",
+        ms(1000, 600_000),
+        "20000",
+        Effect::Set(|c, v| c.tier.request_timeout = v.millis()),
+        "How long a request to tiered storage may take before it is retried. Each of the `remote.wal.store.threads` \
+         can have up to 64 parts of 4 MiB in flight, so increase this value if the network cannot transfer that \
+         much within the timeout. A lost request delays everything that depends on it for this long, including a \
+         new leader.",
+    ),
+    key(
+        "remote.log.manager.task.interval.ms",
+        ms(1, I64),
+        "30000",
+        Effect::Set(|c, v| c.tier.interval = v.millis()),
+        "How often leaders check for closed segments to copy to tiered storage and for expired remote segments to \
+         delete.",
+    ),
+    key(
+        "remote.log.manager.copier.thread.pool.size",
+        int(1, 100),
+        "10",
+        Effect::Set(|c, v| c.tier.copies_max = v.usize()),
+        "The maximum number of segments that a broker copies concurrently. It is divided evenly among the shards \
+         and rounded up. Each copy uses up to 4 MiB of memory.",
+    ),
+    key(
+        "remote.log.manager.copy.max.bytes.per.second",
+        bytes(1, I64),
+        "9223372036854775807",
+        Effect::Set(|c, v| c.tier.copy_quota.bytes_per_second = v.u64()),
+        "The maximum rate at which a broker copies segments to tiered storage (KIP-956).",
+    ),
+    key(
+        "remote.log.manager.copy.quota.window.num",
+        int(1, I32),
+        "11",
+        Effect::Parse(tiered::parse_copy_quota_window),
+        "The number of windows over which the copy rate is averaged.",
+    ),
+    key(
+        "remote.log.manager.copy.quota.window.size.seconds",
+        int(1, I32),
+        "1",
+        Effect::ParsedWith("remote.log.manager.copy.quota.window.num"),
+        "The length of each copy quota window.",
+    ),
+    key(
+        "remote.log.manager.fetch.max.bytes.per.second",
+        bytes(1, I64),
+        "9223372036854775807",
+        Effect::Set(|c, v| c.tier.fetch_quota.bytes_per_second = v.u64()),
+        "The maximum rate at which a broker reads from tiered storage for its clients (KIP-956). While the quota is \
+         exceeded, fetch responses contain only records from local storage.",
+    ),
+    key(
+        "remote.log.manager.fetch.quota.window.num",
+        int(1, I32),
+        "11",
+        Effect::Parse(tiered::parse_fetch_quota_window),
+        "The number of windows over which the fetch rate is averaged.",
+    ),
+    key(
+        "remote.log.manager.fetch.quota.window.size.seconds",
+        int(1, I32),
+        "1",
+        Effect::ParsedWith("remote.log.manager.fetch.quota.window.num"),
+        "The length of each fetch quota window.",
+    ),
+    key(
+        "remote.fetch.max.wait.ms",
+        ms(1, 600_000),
+        "500",
+        Effect::Set(|c, v| c.tier.fetch_wait_max = v.millis()),
+        "The maximum time that a fetch request waits for records from tiered storage, regardless of the client's \
+         own maximum wait. Records that arrive later are cached for the next request.",
+    ),
+    key(
+        "remote.list.offsets.request.timeout.ms",
+        ms(1, I64),
+        "30000",
+        Effect::Set(|c, v| c.tier.search_max = v.millis()),
+        "The timeout for looking up an offset by timestamp in tiered storage.",
+    ),
+    key(
+        "remote.log.index.file.cache.total.size.bytes",
+        bytes(1, I64),
+        "1073741824",
+        Effect::Set(|c, v| c.tier.index_cache_bytes = v.u64()),
+        "The disk space for caching the indexes of remote segments in `remote-log-index-cache` in the log \
+         directory. The cache survives restarts. At the limit, the least recently used indexes are evicted.",
+    ),
+    key(
+        "remote.log.metadata.topic.num.partitions",
+        int(1, 1000),
+        "50",
+        Effect::Set(|c, v| c.tier.metadata_partitions = v.usize()),
+        "The number of partitions of `__remote_log_metadata`. The `remote.log.metadata.topic.*` keys apply only \
+         when the topic is created. As in Kafka, they may have the prefix `rlmm.config.`.",
+    ),
+    key(
+        "remote.log.metadata.topic.replication.factor",
+        int(1, 100),
+        "3",
+        Effect::Set(|c, v| c.tier.metadata_replicas = v.usize()),
+        "The replication factor of `__remote_log_metadata`. With fewer brokers, the topic is not created and \
+         nothing is tiered. Tiering pauses while fewer than two replicas are in sync. With `1`, the WAL objects of \
+         `remote.wal.ack=object` topics are kept until retention deletes their records.",
+    ),
+    key(
+        "remote.log.metadata.topic.retention.ms",
+        ms(-1, I64),
+        "-1",
+        Effect::Set(|c, v| c.tier.metadata_retention = v.optional_millis()),
+        "How long events in `__remote_log_metadata` are retained. -1 disables the time limit. A remote segment \
+         cannot be found once its events are deleted, so this must exceed the `retention.ms` of every tiered topic.",
+    ),
+    key(
+        "remote.log.metrics.cost.attribution.enabled",
+        Kind::Boolean,
+        "false",
+        Effect::Parse(tiered::parse_cost_attribution),
+        "Whether reads from tiered storage and their cost are tracked by client ID and topic (KIP-1267). If \
+         enabled, client IDs appear in `/metrics`.",
+    ),
+    key(
+        "remote.log.metrics.client.id.enabled",
+        Kind::Boolean,
+        "false",
+        Effect::ParsedWith("remote.log.metrics.cost.attribution.enabled"),
+        "The name that Apache Kafka plans to use for `remote.log.metrics.cost.attribution.enabled`. Either key \
+         enables cost attribution.",
+    ),
+    key(
+        "remote.log.metrics.max.client.sensors",
+        int(1, 1_000_000),
+        "1000",
+        Effect::ParsedWith("remote.log.metrics.cost.attribution.enabled"),
+        "The maximum number of client ID and topic pairs that are tracked separately. At the limit, the least \
+         recently active pair is merged into `__other__`.",
+    ),
+    key(
+        "remote.log.price.gets.1000",
+        Kind::Dollars,
+        "0.0004",
+        Effect::Set(|c, v| c.tier.prices.gets_1000 = v.dollars()),
+        "The price of 1,000 GET requests to tiered storage.",
+    ),
+    key(
+        "remote.log.price.read.gib",
+        Kind::Dollars,
+        "0",
+        Effect::Set(|c, v| c.tier.prices.read_gib = v.dollars()),
+        "The price of reading one GiB from tiered storage. This is free within an AWS region.",
+    ),
+    key(
+        "remote.log.price.puts.1000",
+        Kind::Dollars,
+        "0.005",
+        Effect::Set(|c, v| c.tier.prices.puts_1000 = v.dollars()),
+        "The price of 1,000 PUT or LIST requests to tiered storage.",
+    ),
+    key(
+        "remote.log.price.kept.gib.month",
+        Kind::Dollars,
+        "0.023",
+        Effect::Set(|c, v| c.tier.prices.kept_gib_month = v.dollars()),
+        "The price of storing one GiB in tiered storage for a month.",
+    ),
+    key(
+        "remote.log.price.source",
+        Kind::Text,
+        "S3 Standard us-east-1, aws.amazon.com/s3/pricing, 2025-04",
+        Effect::Set(|c, v| c.tier.prices.source = v.text().to_owned().into()),
+        "The provider, source and date of the `remote.log.price.*` values.",
+    ),
+    key(
+        "log.local.retention.ms",
+        ms(-2, I64),
+        "-2",
+        Effect::TopicDefault,
+        "How long records that have been copied to tiered storage are retained on local disk. -2 uses \
+         `log.retention.ms`.",
+    ),
+    key(
+        "log.local.retention.bytes",
+        bytes(-2, I64),
+        "-2",
+        Effect::TopicDefault,
+        "The local size of a partition above which segments that have been copied to tiered storage are deleted \
+         from local disk. -2 uses `log.retention.bytes`.",
+    ),
+];

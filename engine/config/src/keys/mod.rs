@@ -1,0 +1,95 @@
+//! The declarations of all supported config keys.
+
+mod broker;
+#[cfg(test)]
+mod tests;
+mod topic;
+
+use crate::values::Value;
+use crate::{Settings, SettingsError, TopicSettings, Values};
+pub use broker::BROKER;
+pub use topic::TOPIC;
+
+/// The type and the valid values of a config key. All bounds are inclusive.
+#[derive(Clone, Copy, Debug)]
+pub enum Kind {
+    /// An integer.
+    Integer { min: i64, max: i64 },
+    /// A duration in milliseconds.
+    Milliseconds { min: i64, max: i64 },
+    /// A size in bytes.
+    Bytes { min: i64, max: i64 },
+    /// A non-negative decimal amount of US dollars.
+    Dollars,
+    /// `true` or `false`, in any letter case.
+    Boolean,
+    /// Any string.
+    Text,
+    /// A comma-separated list of strings.
+    List,
+    /// One of the given strings.
+    OneOf(&'static [&'static str]),
+}
+
+/// The declaration of a config key.
+#[derive(Clone, Copy, Debug)]
+pub struct Setting {
+    /// The name, which is the one that Kafka or the KIP uses if there is one.
+    pub name: &'static str,
+    /// The type and the valid values.
+    pub kind: Kind,
+    /// The default value of a broker key, or the name of the broker key that supplies the default of a topic key. It is
+    /// empty if there is none.
+    pub default: &'static str,
+    /// The description in `docs/CONFIGURATION.md` and in DescribeConfigs responses.
+    pub text: &'static str,
+    pub(crate) effect: Effect,
+}
+
+/// How the value of a key reaches the typed config.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Effect {
+    /// The function stores the value in the broker config.
+    Set(fn(&mut Settings, Value<'_>)),
+    /// The function parses a value that depends on other keys or needs further validation. Keys are applied in
+    /// declaration order, so it can read the fields of earlier keys.
+    Parse(fn(&mut Settings, &Values) -> Result<(), SettingsError>),
+    /// The parser of the named key also reads this key.
+    ParsedWith(#[cfg_attr(not(test), expect(dead_code, reason = "only tests check the name"))] &'static str),
+    /// If the key `of` is not set, it takes this key's value multiplied by `scale`. The first synonym that is set wins.
+    Synonym { of: &'static str, scale: i64 },
+    /// The value is the default of the topic key that names this key.
+    TopicDefault,
+    /// `set` stores the value in a topic config, and `get` formats it for DescribeConfigs.
+    Topic { set: fn(&mut TopicSettings, Value<'_>), get: fn(&TopicSettings) -> String },
+    /// Only one value is valid, so there is nothing to store.
+    Fixed,
+}
+
+/// Looks up a key in [`BROKER_KEYS`] or [`TOPIC_KEYS`].
+#[must_use]
+pub fn find(keys: &'static [Setting], name: &str) -> Option<&'static Setting> {
+    keys.iter().find(|key| key.name == name)
+}
+
+const fn key(name: &'static str, kind: Kind, default: &'static str, effect: Effect, text: &'static str) -> Setting {
+    Setting { name, kind, default, text, effect }
+}
+
+const fn int(min: i64, max: i64) -> Kind {
+    Kind::Integer { min, max }
+}
+
+const fn ms(min: i64, max: i64) -> Kind {
+    Kind::Milliseconds { min, max }
+}
+
+const fn bytes(min: i64, max: i64) -> Kind {
+    Kind::Bytes { min, max }
+}
+
+const I32: i64 = i32::MAX as i64;
+const I64: i64 = i64::MAX;
+
+const TIMESTAMP_TYPES: Kind = Kind::OneOf(&["CreateTime", "LogAppendTime"]);
+const WAL_CODECS: Kind = Kind::OneOf(&["none", "lz4", "zstd"]);

@@ -1,0 +1,224 @@
+//! The keys that can be set on a topic.
+
+use sakia_metadata::image::WalAck;
+use sakia_protocol::batch::{Compression, TimestampType};
+
+use super::{Effect, I32, I64, Kind, Setting, TIMESTAMP_TYPES, WAL_CODECS, bytes, int, key, ms};
+use crate::Local;
+use crate::values::Value;
+
+/// The supported topic keys. Where a key has a default, it is the name of the broker key that supplies the value.
+pub static TOPIC: &[Setting] = &[
+    key(
+        "cleanup.policy",
+        Kind::OneOf(&["delete"]),
+        "log.cleanup.policy",
+        Effect::Fixed,
+        "The cleanup policy. Compaction is not supported yet.",
+    ),
+    key(
+        "retention.ms",
+        ms(-1, I64),
+        "log.retention.ms",
+        Effect::Topic {
+            set: |c, v| c.retention = v.optional_millis(),
+            get: |c| format_limit(c.retention.map(|age| age.as_millis())),
+        },
+        "How long records are retained. -1 disables the time limit.",
+    ),
+    key(
+        "retention.bytes",
+        bytes(-1, I64),
+        "log.retention.bytes",
+        Effect::Topic { set: |c, v| c.retention_bytes = v.optional_u64(), get: |c| format_limit(c.retention_bytes) },
+        "The size of a partition above which its oldest segments are deleted. -1 disables the size limit.",
+    ),
+    key(
+        "segment.bytes",
+        bytes(14, I32),
+        "log.segment.bytes",
+        Effect::Topic { set: |c, v| c.segment_bytes = v.u64(), get: |c| c.segment_bytes.to_string() },
+        "The size at which a log segment is rolled.",
+    ),
+    key(
+        "segment.ms",
+        ms(1, I64),
+        "log.roll.ms",
+        Effect::Topic { set: |c, v| c.segment_age = v.millis(), get: |c| c.segment_age.as_millis().to_string() },
+        "The age at which a log segment is rolled.",
+    ),
+    key(
+        "max.message.bytes",
+        bytes(61, 64 << 20),
+        "message.max.bytes",
+        Effect::Topic { set: |c, v| c.batch_bytes_max = v.usize(), get: |c| c.batch_bytes_max.to_string() },
+        "The maximum size of a record batch.",
+    ),
+    key(
+        "min.insync.replicas",
+        int(1, 100),
+        "min.insync.replicas",
+        Effect::Topic { set: |c, v| c.min_insync = v.usize(), get: |c| c.min_insync.to_string() },
+        "The minimum number of in-sync replicas for a write with `acks=all` to succeed.",
+    ),
+    key(
+        "flush.messages",
+        int(1, I64),
+        "log.flush.interval.messages",
+        Effect::Topic { set: |c, v| c.flush_records = v.u64(), get: |c| c.flush_records.to_string() },
+        "The number of unsynced records at which the log is synced to disk.",
+    ),
+    key(
+        "flush.ms",
+        ms(1, I64),
+        "log.flush.interval.ms",
+        Effect::Topic { set: |c, v| c.flush_age = v.millis(), get: |c| c.flush_age.as_millis().to_string() },
+        "The time after which written records are synced to disk.",
+    ),
+    key(
+        "message.timestamp.type",
+        TIMESTAMP_TYPES,
+        "log.message.timestamp.type",
+        Effect::Topic {
+            set: |c, v| c.timestamp_type = parse_timestamp_type(v),
+            get: |c| format!("{:?}", c.timestamp_type),
+        },
+        "Whether record timestamps are set by the producer (`CreateTime`) or by the broker (`LogAppendTime`).",
+    ),
+    key(
+        "message.timestamp.before.max.ms",
+        ms(0, I64),
+        "log.message.timestamp.before.max.ms",
+        Effect::Topic {
+            set: |c, v| c.timestamp_before_max_ms = v.i64(),
+            get: |c| c.timestamp_before_max_ms.to_string(),
+        },
+        "How far a record's timestamp may be behind the broker's clock.",
+    ),
+    key(
+        "message.timestamp.after.max.ms",
+        ms(0, I64),
+        "log.message.timestamp.after.max.ms",
+        Effect::Topic { set: |c, v| c.timestamp_after_max_ms = v.i64(), get: |c| c.timestamp_after_max_ms.to_string() },
+        "How far a record's timestamp may be ahead of the broker's clock.",
+    ),
+    key(
+        "remote.wal.storage.enable",
+        Kind::Boolean,
+        "log.remote.wal.storage.enable",
+        Effect::Topic { set: |c, v| c.wal = v.is_true(), get: |c| c.wal.to_string() },
+        "Whether followers replicate through the remote WAL (KIP-1176). This requires \
+         `remote.log.wal.storage.system.enable` on the brokers.",
+    ),
+    key(
+        "remote.wal.ack",
+        Kind::OneOf(&["replica", "object"]),
+        "",
+        Effect::Topic { set: |c, v| c.wal_ack = WalAck::named(v.text()), get: |c| c.wal_ack.name().to_owned() },
+        "When a write with `acks=all` is acknowledged. With `replica` (the default), all in-sync replicas must have \
+         the record. With `object`, the remote WAL must have the record and all earlier ones, so one replica is \
+         enough and any assigned replica can become leader. A change on a non-empty topic takes effect once the new \
+         mode's storage has all existing records. `object` requires `remote.storage.enable`.",
+    ),
+    key(
+        "remote.wal.compression.type",
+        WAL_CODECS,
+        "remote.wal.compression.type",
+        Effect::Topic { set: |c, v| c.wal_compression = parse_codec(v), get: |c| format_codec(c.wal_compression) },
+        "The compression codec for records in WAL objects. Logs always store batches as they were produced.",
+    ),
+    key(
+        "remote.storage.enable",
+        Kind::Boolean,
+        "",
+        Effect::Topic { set: |c, v| c.tier = v.is_true(), get: |c| c.tier.to_string() },
+        "Whether closed segments are copied to tiered storage, after which they can be deleted from local disk \
+         (KIP-405). The default is `false`. `segment.bytes` and `segment.ms` determine when a segment is closed. \
+         Changing this from `true` to `false` requires `remote.log.delete.on.disable=true` and \
+         `remote.wal.ack=replica`.",
+    ),
+    key(
+        "remote.log.copy.disable",
+        Kind::Boolean,
+        "",
+        Effect::Topic { set: |c, v| c.tier_is_read_only = v.is_true(), get: |c| c.tier_is_read_only.to_string() },
+        "Whether copying to tiered storage is stopped (KIP-950). Existing remote segments remain readable and \
+         subject to retention. New segments exist only on local disk, so `local.retention.ms` and \
+         `local.retention.bytes` must be `-2`.",
+    ),
+    key(
+        "remote.log.delete.on.disable",
+        Kind::Boolean,
+        "",
+        Effect::Topic { set: |c, v| c.tier_is_left_empty = v.is_true(), get: |c| c.tier_is_left_empty.to_string() },
+        "Whether setting `remote.storage.enable=false` deletes the topic's remote segments and advances the log \
+         start offset to the first local segment (KIP-950).",
+    ),
+    key(
+        "local.retention.ms",
+        ms(-2, I64),
+        "log.local.retention.ms",
+        Effect::Topic {
+            set: |c, v| c.local_retention = parse_local(v, Value::optional_millis),
+            get: |c| format_local(c.local_retention, |age| age.as_millis()),
+        },
+        "How long records that have been copied to tiered storage are retained on local disk. -2 uses \
+         `retention.ms`.",
+    ),
+    key(
+        "local.retention.bytes",
+        bytes(-2, I64),
+        "log.local.retention.bytes",
+        Effect::Topic {
+            set: |c, v| c.local_retention_bytes = parse_local(v, Value::optional_u64),
+            get: |c| format_local(c.local_retention_bytes, u128::from),
+        },
+        "The local size of a partition above which segments that have been copied to tiered storage are deleted \
+         from local disk. -2 uses `retention.bytes`.",
+    ),
+    key(
+        "compression.type",
+        Kind::OneOf(&["producer"]),
+        "",
+        Effect::Fixed,
+        "The compression of the log. Batches are always stored as they were produced.",
+    ),
+    key(
+        "unclean.leader.election.enable",
+        Kind::OneOf(&["false"]),
+        "",
+        Effect::Fixed,
+        "Whether an out-of-sync replica may be elected leader automatically. This cannot be enabled yet.",
+    ),
+];
+
+/// The value of `local.retention.*` that selects the topic's total retention.
+const SAME_AS_TOTAL: i64 = -2;
+
+fn parse_local<'a, T>(value: Value<'a>, limit: fn(Value<'a>) -> Option<T>) -> Local<T> {
+    if value.i64() == SAME_AS_TOTAL { Local::AsWhole } else { Local::Own(limit(value)) }
+}
+
+fn format_local<T>(local: Local<T>, number: fn(T) -> u128) -> String {
+    match local {
+        Local::AsWhole => SAME_AS_TOTAL.to_string(),
+        Local::Own(limit) => format_limit(limit.map(number)),
+    }
+}
+
+/// Formats a limit, with -1 for unlimited.
+fn format_limit(limit: Option<impl ToString>) -> String {
+    limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string())
+}
+
+fn parse_timestamp_type(value: Value<'_>) -> TimestampType {
+    if value.text() == "LogAppendTime" { TimestampType::LogAppendTime } else { TimestampType::CreateTime }
+}
+
+fn parse_codec(value: Value<'_>) -> Compression {
+    Compression::ALL.into_iter().find(|codec| codec.name() == value.text()).unwrap_or(Compression::None)
+}
+
+fn format_codec(codec: Compression) -> String {
+    if codec == Compression::None { "none" } else { codec.name() }.to_owned()
+}

@@ -1,0 +1,199 @@
+//! The configuration of tiered storage (KIP-405).
+
+use std::time::Duration;
+
+use sakia_remote::cost::Prices;
+use sakia_remote::url::zones;
+
+use crate::values::{invalid, missing};
+use crate::{Role, Settings, SettingsError, Values};
+
+/// The configuration of tiered storage (KIP-405).
+#[derive(Clone, Debug, Default)]
+pub struct TierSettings {
+    /// `remote.log.storage.system.enable`.
+    pub enabled: bool,
+    /// `remote.log.storage.url`. It is empty if the key is not set.
+    pub url: String,
+    /// The timeout of one request to the object store, including its body.
+    pub request_timeout: Duration,
+    /// How often leaders check for segments to copy and for expired remote segments.
+    pub interval: Duration,
+    /// The maximum number of segments that the broker copies concurrently.
+    pub copies_max: usize,
+    /// The quota for copying segments.
+    pub copy_quota: QuotaSettings,
+    /// The quota for reading remote segments on behalf of clients.
+    pub fetch_quota: QuotaSettings,
+    /// The maximum time that a fetch request waits for a remote read.
+    pub fetch_wait_max: Duration,
+    /// The disk space for cached remote indexes, which all shards share.
+    pub index_cache_bytes: u64,
+    /// The number of partitions of `__remote_log_metadata`.
+    pub metadata_partitions: usize,
+    /// The replication factor of `__remote_log_metadata`.
+    pub metadata_replicas: usize,
+    /// The retention time of `__remote_log_metadata`. `None` means unlimited.
+    pub metadata_retention: Option<Duration>,
+    /// The maximum number of client ID and topic pairs whose cost is tracked separately, or `None` if cost attribution
+    /// is disabled.
+    pub clients_max: Option<usize>,
+    /// The timeout for looking up an offset by timestamp.
+    pub search_max: Duration,
+    /// The prices of the object store.
+    pub prices: Prices,
+}
+
+/// A byte rate quota (KIP-956).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct QuotaSettings {
+    /// The limit for all shards together. It is at least 1.
+    pub bytes_per_second: u64,
+    /// The period over which the rate is averaged. Unused quota does not carry over beyond it.
+    pub window: Duration,
+}
+
+/// Checks the constraints between tiered storage keys and other keys.
+pub(crate) fn validate(config: &Settings) -> Result<(), SettingsError> {
+    const KEY: &str = "remote.log.storage.url";
+    let tiered = &config.tier;
+    if !tiered.enabled {
+        return Ok(());
+    }
+    if config.is(Role::Broker) && tiered.url.is_empty() {
+        return Err(missing(KEY, "remote.log.storage.system.enable=true requires an object store"));
+    }
+    let location = |url: &str| url.split('?').next().unwrap_or_default().trim_end_matches('/').to_owned();
+    let is_under = |bucket: &str| {
+        location(&tiered.url)
+            .strip_prefix(&location(bucket))
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    let wal_buckets = zones::split(&config.wal.url).unwrap_or_default();
+    // Both URLs can be empty on a controller.
+    if wal_buckets.iter().any(|bucket| !bucket.url.is_empty() && is_under(bucket.url)) {
+        let expected = "must not be under remote.wal.storage.url, where WAL garbage collection deletes objects; use \
+                        another prefix";
+        return Err(invalid(KEY, &tiered.url, expected));
+    }
+    Ok(())
+}
+
+pub(crate) fn parse_copy_quota_window(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+    config.tier.copy_quota.window = quota_window(values, "copy");
+    Ok(())
+}
+
+pub(crate) fn parse_fetch_quota_window(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+    config.tier.fetch_quota.window = quota_window(values, "fetch");
+    Ok(())
+}
+
+/// Returns the total length of all windows of the `copy` or `fetch` quota.
+fn quota_window(values: &Values, quota: &str) -> Duration {
+    let get = |suffix: &str| values.get(&format!("remote.log.manager.{quota}.quota.window.{suffix}")).u64();
+    Duration::from_secs(get("num") * get("size.seconds"))
+}
+
+pub(crate) fn parse_cost_attribution(config: &mut Settings, values: &Values) -> Result<(), SettingsError> {
+    let names = ["remote.log.metrics.cost.attribution.enabled", "remote.log.metrics.client.id.enabled"];
+    let is_enabled = names.iter().any(|name| values.get(name).is_true());
+    config.tier.clients_max = is_enabled.then(|| values.get("remote.log.metrics.max.client.sensors").usize());
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::tests::read;
+    use crate::topic::Local;
+
+    #[test]
+    fn tiered_storage_requires_a_store() {
+        let on = ("remote.log.storage.system.enable", "true");
+        assert!(read(&[on]).is_err());
+        assert!(read(&[on, ("remote.log.storage.url", "s3://cold/tier")]).is_ok());
+    }
+
+    #[test]
+    fn either_key_enables_cost_attribution() {
+        let clients_max = |more: &[(&str, &str)]| read(more).expect("the config is valid").tier.clients_max;
+        assert_eq!(clients_max(&[]), None);
+        for name in ["remote.log.metrics.cost.attribution.enabled", "remote.log.metrics.client.id.enabled"] {
+            assert_eq!(clients_max(&[(name, "true")]), Some(1000), "{name}");
+        }
+    }
+
+    #[test]
+    fn each_tiered_storage_price_is_configurable() {
+        let given = [
+            ("remote.log.price.source", "an offer"),
+            ("remote.log.price.puts.1000", "0.5"),
+            ("remote.log.price.gets.1000", "0.25"),
+            ("remote.log.price.read.gib", "0.09"),
+            ("remote.log.price.kept.gib.month", "0.01"),
+        ];
+        let dollars = |prices: &Prices| [prices.puts_1000, prices.gets_1000, prices.read_gib, prices.kept_gib_month];
+        assert_eq!(dollars(&read(&[]).unwrap().tier.prices), [0.005, 0.0004, 0.0, 0.023]);
+        let prices = read(&given).unwrap().tier.prices;
+        assert_eq!(dollars(&prices), [0.5, 0.25, 0.09, 0.01]);
+        assert_eq!(prices.source, "an offer");
+        assert!(read(&[("remote.log.price.read.gib", "-1")]).is_err());
+    }
+
+    #[test]
+    fn broker_local_retention_is_the_topic_default() {
+        let local = |more: &[(&str, &str)]| {
+            let defaults = read(more).unwrap().topic_defaults;
+            (defaults.local_retention, defaults.local_retention_bytes)
+        };
+        let (age, bytes) = ("log.local.retention.ms", "log.local.retention.bytes");
+        assert_eq!(local(&[]), (Local::AsWhole, Local::AsWhole));
+        assert_eq!(local(&[(age, "2000")]), (Local::Own(Some(Duration::from_secs(2))), Local::AsWhole));
+        assert_eq!(local(&[(bytes, "50")]), (Local::AsWhole, Local::Own(Some(50))));
+        assert_eq!(local(&[(bytes, "-1")]), (Local::AsWhole, Local::Own(None)));
+        assert!(read(&[(age, "-3")]).is_err() && read(&[(bytes, "-3")]).is_err());
+    }
+
+    #[test]
+    fn remote_list_offsets_always_has_a_timeout() {
+        let name = "remote.list.offsets.request.timeout.ms";
+        assert_eq!(read(&[]).unwrap().tier.search_max, Duration::from_secs(30));
+        assert_eq!(read(&[(name, "250")]).unwrap().tier.search_max, Duration::from_millis(250));
+        assert!(read(&[(name, "0")]).is_err());
+    }
+
+    #[test]
+    fn controller_enables_tiered_storage_without_a_url() {
+        let controller = [
+            ("process.roles", "controller"),
+            ("node.id", "3"),
+            ("listeners", "CONTROLLER://127.0.0.1:9093"),
+            ("remote.log.storage.system.enable", "true"),
+        ];
+        assert!(read(&controller).expect("the config is valid").topic_defaults.has_tier);
+    }
+
+    #[test]
+    fn quota_is_averaged_over_all_windows() {
+        let name = |rest: &str| format!("remote.log.manager.copy.{rest}");
+        let (rate, size) = (name("max.bytes.per.second"), name("quota.window.size.seconds"));
+        let settings = read(&[(&rate, "1000"), (&size, "2")]).expect("both values are in range");
+        let expected = QuotaSettings { bytes_per_second: 1000, window: Duration::from_secs(22) };
+        assert_eq!(settings.tier.copy_quota, expected);
+        assert_eq!(settings.tier.fetch_quota.window, Duration::from_secs(11));
+        assert!(read(&[(&rate, "0")]).is_err());
+    }
+
+    #[test]
+    fn tiered_storage_under_the_wal_prefix_is_rejected() {
+        let within = |wal: &str, tier: &str| {
+            let on = ("remote.log.storage.system.enable", "true");
+            read(&[on, ("remote.wal.storage.url", wal), ("remote.log.storage.url", tier)]).is_err()
+        };
+        assert!(within("s3://one/wal?region=x", "s3://one/wal/tier"));
+        assert!(within("s3://one", "s3://one/tier"));
+        assert!(!within("s3://one/wal", "s3://one/wal-tier"));
+        assert!(!within("s3://one/wal", "s3://two/wal"));
+    }
+}
