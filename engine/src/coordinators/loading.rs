@@ -1,11 +1,11 @@
-//! A group coordinator begins: its partition of the offsets topic is replayed into it.
+//! Loads a group coordinator by replaying its partition of the offsets topic.
 //!
-//! Path: `CoordinatorRuntime::lead` → [`load`] → sound batches of the log → `Coordinator::replay` → `Coordinator::loaded`.
-//! Damaged bytes cost the commits that stood in them and nothing else. Kafka's older coordinator leaves out whatever follows them, and its newer
-//! one refuses every group of the partition until another broker leads it.
+//! Corruption loses only the commits in the corrupt batches. Kafka's classic coordinator skips everything after them,
+//! and its new coordinator rejects all groups of the partition until leadership moves.
 //!
-//! Invariant: records go into the coordinator of the leadership for which they are read, and into no later one.
+//! Invariant: records are replayed only into the coordinator of the leader epoch for which they were read.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,152 +16,196 @@ use sakia_io::sleep;
 use sakia_log::{AtLeastOne, LogError, LogRead};
 use sakia_protocol::batch::{ScanEnd, StoredBatch, for_each_record, headers, scan};
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta};
-use tracing::{error, info, warn};
+use tracing::{debug, error, info, warn};
 
 use super::{CoordinatorRuntime, clock};
 use crate::partition::leader::DECOMPRESSED_BYTES_MAX;
 use crate::partition::{Partition, read_error};
 
-/// Bytes of the offsets topic read at once when a coordinator loads.
+/// The maximum bytes per read of the offsets topic.
 const REPLAY_BYTES: usize = 1 << 20;
 
-/// Pause after a read that failed.
-const RETRY: Duration = Duration::from_secs(1);
+/// Delay before a failed read is retried.
+const READ_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Reads that a disk refuses one after the other before what it cannot read is left out: it may only be busy, or away for a moment.
-const REFUSALS_MAX: u32 = 30;
+/// Consecutive failed reads after which the unreadable range is skipped. Until then the failure is assumed to be
+/// transient.
+const MAX_FAILED_READS: u32 = 30;
 
-/// Replays the partition into its coordinator, which then takes requests.
+/// How long a finished load waits for further loads before the summary is logged.
+const SUMMARY_DELAY: Duration = Duration::from_secs(1);
+
+/// Replays the partition into its coordinator, which then starts serving requests.
 pub(super) async fn load(runtime: Rc<CoordinatorRuntime>, partition: Rc<Partition>, epoch: LeaderEpoch) {
     let log = partition.log();
     let (mut from, end) = (log.start(), log.appended());
-    let loading = Loading { runtime, partition: partition.clone(), epoch };
-    let (mut lost, mut refusals) = (Lost::default(), 0);
+    runtime.loads.start();
+    let loader = Loader { runtime, partition: partition.clone(), epoch };
+    let (mut skipped, mut failed_reads) = (SkippedOffsets::default(), 0);
     while from < end {
         let below = log.stored().min(end);
         if from >= below {
-            // Appended and not yet written, as a follower: a moment.
+            // The last records that this replica appended as a follower are still being written.
             sleep(Duration::from_millis(1)).await;
         } else {
-            match loading.step(from..below, lost, refusals).await {
-                Ok(reached) => ((from, lost), refusals) = (reached, 0),
+            match loader.replay_next(from..below, skipped, failed_reads).await {
+                Ok(reached) => ((from, skipped), failed_reads) = (reached, 0),
                 Err(error) => {
                     let code = read_error(&error).name();
-                    warn!(partition = %partition.key(), code, "offsets cannot be loaded: {error}");
-                    refusals += 1;
-                    sleep(RETRY).await;
+                    warn!(partition = %partition.key(), code, %error, "failed to read the offsets topic; retrying");
+                    failed_reads += 1;
+                    sleep(READ_RETRY_BACKOFF).await;
                 }
             }
         }
-        if !loading.goes_on() {
+        if !loader.is_current() {
             break;
         }
     }
-    if loading.goes_on() {
-        loading.end(lost);
+    if loader.is_current() {
+        loader.finish(skipped);
+    }
+    loader.runtime.loads.finish().await;
+}
+
+/// Combines the loads that finish close together into one log message, because a broker loads dozens of partitions
+/// when it starts.
+#[derive(Default)]
+pub(super) struct LoadSummary {
+    in_flight: Cell<usize>,
+    /// The partitions and groups that were loaded since the last message.
+    loaded: Cell<(usize, usize)>,
+}
+
+impl LoadSummary {
+    fn start(&self) {
+        self.in_flight.set(self.in_flight.get() + 1);
+    }
+
+    fn record(&self, groups: usize) {
+        let (partitions, earlier_groups) = self.loaded.get();
+        self.loaded.set((partitions + 1, earlier_groups + groups));
+    }
+
+    /// Ends a load. The last one to end logs the summary.
+    async fn finish(&self) {
+        sleep(SUMMARY_DELAY).await;
+        self.in_flight.set(self.in_flight.get() - 1);
+        if self.in_flight.get() == 0
+            && let (partitions @ 1.., groups) = self.loaded.take()
+        {
+            info!(partitions, groups, "loaded group coordinators");
+        }
     }
 }
 
-struct Loading {
+struct Loader {
     runtime: Rc<CoordinatorRuntime>,
     partition: Rc<Partition>,
     epoch: LeaderEpoch,
 }
 
-impl Loading {
-    fn goes_on(&self) -> bool {
-        self.runtime.is_led(self.partition.key(), self.epoch)
+impl Loader {
+    fn is_current(&self) -> bool {
+        self.runtime.is_leader_in(self.partition.key(), self.epoch)
     }
 
-    /// Replays what follows. Returns where to go on, and what was lost so far.
-    async fn step(&self, wanted: Range<Offset>, lost: Lost, refusals: u32) -> Result<(Offset, Lost), LogError> {
+    /// Replays the next batches. Returns the offset to continue from and the offsets skipped so far.
+    async fn replay_next(
+        &self,
+        wanted: Range<Offset>,
+        skipped: SkippedOffsets,
+        failed_reads: u32,
+    ) -> Result<(Offset, SkippedOffsets), LogError> {
         let from = wanted.start;
         match self.partition.log().read(from, wanted.end, REPLAY_BYTES, AtLeastOne::Yes).await {
-            Ok(read) if is_sound(&read) => {
+            Ok(read) if is_valid(&read) => {
                 read.bytes.iter().flat_map(|piece| headers(piece)).for_each(|batch| self.replay(batch.bytes));
-                Ok((read.next, lost))
+                Ok((read.next, skipped))
             }
-            Err(LogError::OutOfRange { start, .. }) if start > from => Ok((start, lost)),
-            Ok(_) | Err(LogError::Damaged { .. }) => self.go_around(from, lost).await,
-            Err(LogError::Unreadable { .. }) if refusals >= REFUSALS_MAX => self.go_around(from, lost).await,
+            Err(LogError::OutOfRange { start, .. }) if start > from => Ok((start, skipped)),
+            Ok(_) | Err(LogError::Damaged { .. }) => self.salvage(from, skipped).await,
+            Err(LogError::Unreadable { .. }) if failed_reads >= MAX_FAILED_READS => self.salvage(from, skipped).await,
             Err(error) => Err(error),
         }
     }
 
-    /// Replays what is sound of a segment with damaged bytes.
-    async fn go_around(&self, from: Offset, mut lost: Lost) -> Result<(Offset, Lost), LogError> {
+    /// Replays the valid batches of a corrupt segment.
+    async fn salvage(&self, from: Offset, mut skipped: SkippedOffsets) -> Result<(Offset, SkippedOffsets), LogError> {
         let mut reached = from;
         let replay = |batch: StoredBatch<'_>| {
-            lost.add(reached..batch.header.base_offset);
+            skipped.add(reached..batch.header.base_offset);
             reached = batch.header.next_offset();
             self.replay(batch.bytes);
         };
         let next = self.partition.log().sound_batches(from, replay).await?;
-        lost.add(reached..next);
-        Ok((next, lost))
+        skipped.add(reached..next);
+        Ok((next, skipped))
     }
 
-    /// Replays one batch, unless another leadership began meanwhile: its coordinator may have loaded already.
+    /// Replays one batch, unless the leader epoch has changed. The new epoch's coordinator may already be serving
+    /// requests.
     fn replay(&self, batch: &[u8]) {
         let index = self.partition.key().partition;
         let mut coordinators = self.runtime.coordinators.borrow_mut();
-        let Some(coordinator) = coordinators.get_mut(index).filter(|_| self.goes_on()) else { return };
+        let Some(coordinator) = coordinators.get_mut(index).filter(|_| self.is_current()) else { return };
         let read = for_each_record(batch, DECOMPRESSED_BYTES_MAX, |placed| {
             let Some(key) = placed.record.key else { return };
             let value = placed.record.value.map(Bytes::copy_from_slice);
             if let Err(error) = coordinator.replay(&Bytes::copy_from_slice(key), value.as_ref()) {
-                warn!(partition = %index, offset = %placed.offset, "a record of the offsets topic is skipped: {error}");
+                warn!(partition = %index, offset = %placed.offset, %error, "skipping an invalid record in the offsets topic");
             }
         });
         if let Err(error) = read {
-            warn!(partition = %index, "a batch of the offsets topic is skipped: {error}");
+            warn!(partition = %index, %error, "skipping an invalid batch in the offsets topic");
         }
     }
 
-    fn end(&self, lost: Lost) {
-        lost.tell(&self.partition);
+    fn finish(&self, skipped: SkippedOffsets) {
+        skipped.log(&self.partition);
         let (runtime, index) = (&self.runtime, self.partition.key().partition);
         if let Some(coordinator) = runtime.coordinators.borrow_mut().get_mut(index) {
             coordinator.loaded(clock());
-            info!(partition = %index, groups = coordinator.len(), "group coordinator is ready");
+            debug!(partition = %index, groups = coordinator.len(), "loaded group coordinator");
+            runtime.loads.record(coordinator.len());
         }
-        runtime.wake.wake();
+        runtime.deadline_changed.wake();
     }
 }
 
-/// Whether batches are what was written: a commit that rotted must not be taken for one.
-fn is_sound(read: &LogRead) -> bool {
+/// Returns whether all batches pass their CRC check, so that a corrupt commit is never replayed.
+fn is_valid(read: &LogRead) -> bool {
     !read.is_empty() && read.bytes.iter().all(|piece| scan(piece).finish() == ScanEnd::Complete)
 }
 
-/// Offsets of the partition that could not be replayed.
+/// The offsets that could not be replayed.
 #[derive(Clone, Copy, Default)]
-struct Lost {
-    /// The first, and the one behind the last.
-    between: Option<(Offset, Offset)>,
+struct SkippedOffsets {
+    /// The first skipped offset and the offset after the last one.
+    bounds: Option<(Offset, Offset)>,
     count: i64,
 }
 
-impl Lost {
+impl SkippedOffsets {
     fn add(&mut self, gap: Range<Offset>) {
         if let Some(count) = gap.end.since(gap.start).filter(|count| *count > OffsetDelta::ZERO) {
-            self.between = Some((self.between.map_or(gap.start, |(first, _)| first), gap.end));
+            self.bounds = Some((self.bounds.map_or(gap.start, |(first, _)| first), gap.end));
             self.count += count.get();
         }
     }
 
-    /// Says so, once for all of them.
-    fn tell(self, partition: &Partition) {
-        let Some((first, next)) = self.between else { return };
+    /// Logs one error for all skipped offsets, if there are any.
+    fn log(self, partition: &Partition) {
+        let Some((first, next)) = self.bounds else { return };
         error!(
             topic = OFFSETS_TOPIC,
             partition = %partition.key().partition,
             records = self.count,
             from = %first,
             below = %next,
-            folder = %partition.log().folder().display(),
-            "damaged records of the offsets topic are left out: their groups go on from earlier commits, if there are any. If another replica \
-             is in sync, stop this broker, delete the folder and start it again: it gets a whole copy"
+            dir = %partition.log().folder().display(),
+            "skipped corrupt records in the offsets topic; the affected groups resume from their earlier commits. If \
+             another replica is in sync, stop this broker, delete the partition's directory and restart the broker"
         );
     }
 }

@@ -1,11 +1,12 @@
-//! Group coordinators at work: what `groups` decides, done.
+//! Hosts the group coordinators of the `__consumer_offsets` partitions that a shard leads.
 //!
-//! Path: `api::groups` → the shard that leads the group's partition of `__consumer_offsets` → `Coordinators` (pure) → its
-//! effects: answers go out, records are appended here with acks=all, and what waits for them is told when they are
-//! committed.
+//! The coordinators are state machines in [`sakia_coordinator`] that perform no I/O. The runtime passes requests and
+//! timer events to them and applies the effects that they return: it sends responses, appends records with `acks=all`,
+//! and reports the result of each append back to the coordinator.
 //!
-//! Invariant: records of one coordinator are appended in the order in which it gave them; an effect of an older
-//! leadership is dropped (the coordinator that waited for it was resigned).
+//! Invariants:
+//! - A coordinator's records are appended in the order in which it produced them.
+//! - The result of an append from an earlier leader epoch is dropped, because that coordinator has resigned.
 
 mod loading;
 
@@ -33,13 +34,13 @@ use crate::partition::messages::{Acks, Refusal};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use crate::server::shard_metrics::number;
 
-/// Bytes of records that a group coordinator puts into one batch; more go into several. One record above it is refused
-/// MESSAGE_TOO_LARGE: no follower could get it.
-const GROUP_BATCH_BYTES_MAX: usize = 16 << 20;
-const _: () = assert!(GROUP_BATCH_BYTES_MAX < sakia_network::peer::PEER_ANSWER_BYTES_MAX / 2);
+/// The maximum record bytes in one batch. A larger append is split into several batches. A single larger record is
+/// rejected with `MESSAGE_TOO_LARGE`, because followers could not fetch it.
+const MAX_BATCH_BYTES: usize = 16 << 20;
+const _: () = assert!(MAX_BATCH_BYTES < sakia_network::peer::PEER_ANSWER_BYTES_MAX / 2);
 
-/// How long a commit of offsets or of a group's state may take until its members are told that it failed.
-const OFFSETS_COMMIT_LIMIT: Duration = Duration::from_secs(5);
+/// How long an append may take to commit before it is reported to the coordinator as failed.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A group request for the coordinator of one `__consumer_offsets` partition.
 pub struct CoordinatorRequest {
@@ -48,16 +49,20 @@ pub struct CoordinatorRequest {
     pub reply: Reply<GroupAnswer>,
 }
 
-/// Coordinators of the `__consumer_offsets` partitions led on one shard.
+/// Runs the coordinators of the `__consumer_offsets` partitions that one shard leads.
 pub struct CoordinatorRuntime {
     replicas: Rc<ReplicaManager>,
     /// The coordinator runtimes of all shards, by shard number.
     shards: Arc<[Sender<CoordinatorRequest>]>,
     coordinators: RefCell<Coordinators>,
-    waiting: RefCell<BTreeMap<Ticket, Reply<GroupAnswer>>>,
-    led: RefCell<BTreeMap<PartitionKey, LeaderEpoch>>,
+    /// The requests that a coordinator has not responded to yet.
+    pending_responses: RefCell<BTreeMap<Ticket, Reply<GroupAnswer>>>,
+    /// The leader epoch of each partition that has a coordinator here.
+    leader_epochs: RefCell<BTreeMap<PartitionKey, LeaderEpoch>>,
     next_ticket: Cell<u64>,
-    wake: Wake,
+    loads: loading::LoadSummary,
+    /// Wakes the timer loop when the next deadline may have changed.
+    deadline_changed: Wake,
 }
 
 impl ReplicaListener for CoordinatorRuntime {
@@ -71,12 +76,11 @@ impl ReplicaListener for CoordinatorRuntime {
 
     fn on_topic_deleted(self: Rc<Self>, topic: &str) {
         let effects = self.coordinators.borrow_mut().on_topic_deleted(topic, clock());
-        self.carry_out_all(effects);
+        self.apply_all_effects(effects);
     }
 }
 
 impl CoordinatorRuntime {
-    /// No coordinators yet.
     #[must_use]
     pub fn new(replicas: Rc<ReplicaManager>, shards: Arc<[Sender<CoordinatorRequest>]>) -> Self {
         let groups = &replicas.settings.groups;
@@ -92,10 +96,11 @@ impl CoordinatorRuntime {
             replicas,
             shards,
             coordinators: RefCell::new(Coordinators::new(settings)),
-            waiting: RefCell::default(),
-            led: RefCell::default(),
+            pending_responses: RefCell::default(),
+            leader_epochs: RefCell::default(),
             next_ticket: Cell::new(0),
-            wake: Wake::default(),
+            loads: loading::LoadSummary::default(),
+            deadline_changed: Wake::default(),
         }
     }
 
@@ -114,33 +119,33 @@ impl CoordinatorRuntime {
     pub(crate) fn handle(self: &Rc<Self>, CoordinatorRequest { key, request, reply }: CoordinatorRequest) {
         let ticket = Ticket(self.next_ticket.get());
         self.next_ticket.set(ticket.0 + 1);
-        self.waiting.borrow_mut().insert(ticket, reply);
+        self.pending_responses.borrow_mut().insert(ticket, reply);
         let effects = self.coordinators.borrow_mut().handle(key.partition, ticket, request, clock());
-        self.carry_out(key, effects);
+        self.apply_effects(key, effects);
     }
 
-    /// A partition is led here: if it is one of the offsets topic, its coordinator loads.
+    /// Starts loading the coordinator if the partition belongs to the offsets topic and the epoch is new.
     fn lead(self: &Rc<Self>, partition: &Rc<Partition>, epoch: LeaderEpoch) {
         if partition.topic() != OFFSETS_TOPIC {
             return;
         }
         let key = partition.key();
-        if self.is_led(key, epoch) {
+        if self.is_leader_in(key, epoch) {
             return;
         }
         self.resign(key);
-        debug!(partition = %key.partition, %epoch, "group coordinator loads");
-        self.led.borrow_mut().insert(key, epoch);
+        debug!(partition = %key.partition, %epoch, "loading group coordinator");
+        self.leader_epochs.borrow_mut().insert(key, epoch);
         self.coordinators.borrow_mut().lead(key.partition);
         spawn(Class::Foreground, loading::load(self.clone(), partition.clone(), epoch)).detach();
     }
 
-    /// A partition, of whichever topic, is no longer led here.
+    /// Unloads the partition's coordinator, if it has one.
     fn resign(self: &Rc<Self>, key: PartitionKey) {
-        if self.led.borrow_mut().remove(&key).is_some() {
-            debug!(partition = %key.partition, "group coordinator resigns");
+        if self.leader_epochs.borrow_mut().remove(&key).is_some() {
+            debug!(partition = %key.partition, "unloading group coordinator");
             let effects = self.coordinators.borrow_mut().resign(key.partition);
-            self.carry_out(key, effects);
+            self.apply_effects(key, effects);
         }
     }
 
@@ -154,113 +159,113 @@ impl CoordinatorRuntime {
         gauges.offsets.with(&[shard]).set(number(offsets));
     }
 
-    fn is_led(&self, key: PartitionKey, epoch: LeaderEpoch) -> bool {
-        self.led.borrow().get(&key) == Some(&epoch)
+    fn is_leader_in(&self, key: PartitionKey, epoch: LeaderEpoch) -> bool {
+        self.leader_epochs.borrow().get(&key) == Some(&epoch)
     }
 
-    /// Sends answers, appends records.
-    fn carry_out(self: &Rc<Self>, key: PartitionKey, effects: Effects) {
-        for (ticket, answer) in effects.answers {
-            if let Some(reply) = self.waiting.borrow_mut().remove(&ticket) {
-                let _ = reply.send(answer);
+    /// Sends the responses and appends the records in `effects`.
+    fn apply_effects(self: &Rc<Self>, key: PartitionKey, effects: Effects) {
+        for (ticket, response) in effects.answers {
+            if let Some(reply) = self.pending_responses.borrow_mut().remove(&ticket) {
+                let _ = reply.send(response);
             }
         }
         for append in effects.appends {
             self.append(key, append);
         }
-        self.wake.wake();
+        self.deadline_changed.wake();
     }
 
-    /// Appends at once, in order; the commit is awaited in a task of its own.
+    /// Appends immediately, which preserves the order of appends, and waits for the commit in a separate task.
     fn append(self: &Rc<Self>, key: PartitionKey, append: Append) {
-        let Some(epoch) = self.led.borrow().get(&key).copied() else { return };
+        let Some(epoch) = self.leader_epochs.borrow().get(&key).copied() else { return };
         let number = append.number;
-        let begun = begin(&self.replicas, key, &append);
+        let appended = append_to_log(&self.replicas, key, &append);
         let runtime = self.clone();
         spawn(Class::Foreground, async move {
-            let stored = match begun {
+            let stored = match appended {
                 Err(refusal) => Err(refusal.code),
-                Ok((partition, appending)) => match timeout(OFFSETS_COMMIT_LIMIT, partition.settle(appending)).await {
+                Ok((partition, appending)) => match timeout(COMMIT_TIMEOUT, partition.settle(appending)).await {
                     Ok(outcome) => outcome.map(drop).map_err(|refusal| refusal.code),
                     Err(_) => Err(ErrorCode::RequestTimedOut),
                 },
             };
             if let Err(code) = stored {
-                debug!(partition = %key.partition, code = code.name(), "records of a group could not be stored");
+                debug!(partition = %key.partition, code = code.name(), "failed to commit group records");
             }
-            if runtime.is_led(key, epoch) {
+            if runtime.is_leader_in(key, epoch) {
                 let effects = runtime.coordinators.borrow_mut().append_finished(key.partition, number, stored, clock());
-                runtime.carry_out(key, effects);
+                runtime.apply_effects(key, effects);
             }
         })
         .detach();
     }
 
-    /// Lets coordinators act when their time has come, for ever.
-    pub(crate) async fn keep_time(self: Rc<Self>) {
+    /// Fires the coordinators' timers as they expire.
+    pub(crate) async fn run_timer_loop(self: Rc<Self>) {
         loop {
             let deadline = self.coordinators.borrow().next_deadline();
             match deadline {
-                None => self.wake.wait().await,
+                None => self.deadline_changed.wait().await,
                 Some(deadline) => {
                     let left = deadline.saturating_sub(now().as_duration());
-                    let _ = timeout(left, self.wake.wait()).await;
+                    let _ = timeout(left, self.deadline_changed.wait()).await;
                 }
             }
             if deadline.is_none_or(|deadline| now().as_duration() < deadline) {
                 continue;
             }
             let due = self.coordinators.borrow_mut().on_time(clock());
-            self.carry_out_all(due);
+            self.apply_all_effects(due);
         }
     }
 
-    /// Forgets offsets past their retention, for ever.
-    pub(crate) async fn keep_retention(self: Rc<Self>) {
+    /// Periodically expires committed offsets that are past their retention.
+    pub(crate) async fn run_offset_expiration_loop(self: Rc<Self>) {
         loop {
             sleep(RETENTION_LOOK).await;
             let expired = self.coordinators.borrow_mut().expire_offsets(clock());
-            self.carry_out_all(expired);
+            self.apply_all_effects(expired);
         }
     }
 
-    fn carry_out_all(self: &Rc<Self>, by_partition: Vec<(PartitionIndex, Effects)>) {
+    fn apply_all_effects(self: &Rc<Self>, by_partition: Vec<(PartitionIndex, Effects)>) {
         let topic_id = self.replicas.with_image(|image| image.topic_named(OFFSETS_TOPIC).map(|topic| topic.id));
-        // Without the topic its partitions are about to be resigned.
+        // If the topic no longer exists, its coordinators are about to resign.
         let Some(topic_id) = topic_id else { return };
         for (partition, effects) in by_partition {
-            self.carry_out(PartitionKey { topic_id, partition }, effects);
+            self.apply_effects(PartitionKey { topic_id, partition }, effects);
         }
     }
 }
 
-/// Puts the records of an append into the partition's log. Returns what to wait for: the last batch, which stands behind the others.
-fn begin(
-    shard: &Rc<ReplicaManager>,
+/// Appends the records to the partition's log and returns the pending append of the last batch, which commits last.
+fn append_to_log(
+    replicas: &Rc<ReplicaManager>,
     key: PartitionKey,
     append: &Append,
 ) -> Result<(Rc<Partition>, Appending), Refusal> {
-    let partition = shard.partition(&key).ok_or_else(|| Refusal::code(ErrorCode::NotCoordinator))?;
-    let (last, others) = batches(&append.records, wall_clock_ms())?;
+    let partition = replicas.partition(&key).ok_or_else(|| Refusal::code(ErrorCode::NotCoordinator))?;
+    let (last, others) = build_batches(&append.records, wall_clock_ms())?;
     for batch in others {
-        partition.produce(shard, &batch, Acks::All)?;
+        partition.produce(replicas, &batch, Acks::All)?;
     }
-    let appending = partition.produce(shard, &last, Acks::All)?;
+    let appending = partition.produce(replicas, &last, Acks::All)?;
     Ok((partition, appending))
 }
 
-/// The batches of some records: the last one, and those before it. Pure.
-fn batches(records: &[GroupRecord], timestamp_ms: i64) -> Result<(CheckedBatch, Vec<CheckedBatch>), Refusal> {
-    let unwritable = |error| Refusal::with_message(ErrorCode::UnknownServerError, format!("{error}"));
+/// Encodes records into batches. Returns the last batch and the batches before it.
+fn build_batches(records: &[GroupRecord], timestamp_ms: i64) -> Result<(CheckedBatch, Vec<CheckedBatch>), Refusal> {
+    let encode_failed = |error| Refusal::with_message(ErrorCode::UnknownServerError, format!("{error}"));
     let (mut batch, mut full) = (BatchBuilder::new(Compression::None), Vec::new());
     for record in records {
-        let key = record.key().map_err(unwritable)?;
-        let value = record.value().map_err(unwritable)?;
+        let key = record.key().map_err(encode_failed)?;
+        let value = record.value().map_err(encode_failed)?;
         let len = key.len() + value.as_ref().map_or(0, Bytes::len);
-        if len > GROUP_BATCH_BYTES_MAX {
+        if len > MAX_BATCH_BYTES {
             return Err(Refusal::code(ErrorCode::MessageTooLarge));
         }
-        if batch.records_len() + len > GROUP_BATCH_BYTES_MAX {
+        if batch.records_len() + len > MAX_BATCH_BYTES {
             full.push(std::mem::replace(&mut batch, BatchBuilder::new(Compression::None)).build());
         }
         batch.push(NewRecord { timestamp_ms, key: Some(&key), value: value.as_deref(), headers: &[] });
@@ -302,14 +307,14 @@ mod tests {
     }
 
     #[test]
-    fn records_that_are_too_many_for_a_batch_go_into_several_and_one_that_is_too_large_is_refused() {
-        let record = group_of(Bytes::from(vec![7; GROUP_BATCH_BYTES_MAX / 4]));
+    fn large_append_is_split_and_oversized_record_is_rejected() {
+        let record = group_of(Bytes::from(vec![7; MAX_BATCH_BYTES / 4]));
         let records: Vec<GroupRecord> = std::iter::repeat_n(record, 10).collect();
-        let (last, others) = batches(&records, 1000).unwrap();
+        let (last, others) = build_batches(&records, 1000).unwrap();
         let counts = others.iter().chain([&last]).map(|batch| batch.header().record_count);
         assert_eq!(counts.collect::<Vec<_>>(), [3, 3, 3, 1]);
-        let too_large = group_of(Bytes::from(vec![7; GROUP_BATCH_BYTES_MAX]));
-        let refused = batches(&[too_large], 1000).map(drop).unwrap_err();
-        assert_eq!(refused.code, ErrorCode::MessageTooLarge);
+        let too_large = group_of(Bytes::from(vec![7; MAX_BATCH_BYTES]));
+        let error = build_batches(&[too_large], 1000).map(drop).unwrap_err();
+        assert_eq!(error.code, ErrorCode::MessageTooLarge);
     }
 }

@@ -8,21 +8,21 @@ use sakia_remote::ReferencedObject;
 use crate::placement::ShardId;
 use crate::replica_fetcher::Place;
 
-/// A follower takes longer to write a slice of so many bytes than to fetch once more: other partitions do not wait for it.
+/// Writing a slice of this size takes a follower longer than another fetch, so other partitions do not wait for it.
 pub const LONG_SLICE_BYTES: u64 = 64 << 10;
 
-/// One object to read, with the partitions that want slices of it.
+/// A WAL object to download, with the partitions that may need slices of it.
 pub struct WantedObject {
-    /// The object, and how far it is to be read.
+    /// The object and the number of bytes to read from it.
     pub object: ReferencedObject,
-    /// Who wants its slices, in the order of their keys.
+    /// Sorted by partition.
     pub wanted: Arc<[WantedSlice]>,
-    /// Counts the read as under way until it is dropped.
+    /// Counts the download against the fetcher's budget until it is dropped.
     pub place: Place,
 }
 
 impl WantedObject {
-    /// What is wanted of a partition, if anything.
+    /// Returns the entry for a partition, if there is one.
     #[must_use]
     pub fn wanted_of(&self, key: &PartitionKey) -> Option<&WantedSlice> {
         let place = self.wanted.binary_search_by_key(key, |wanted| wanted.key).ok()?;
@@ -30,28 +30,25 @@ impl WantedObject {
     }
 }
 
-/// A partition that wants its slice.
+/// A follower partition that accepts a slice of the object.
 #[derive(Clone, Copy, Debug)]
 pub struct WantedSlice {
-    /// The partition.
     pub key: PartitionKey,
-    /// Its owner shard.
+    /// The shard that owns the partition.
     pub shard: ShardId,
-    /// Generation of the owner's state.
+    /// The partition's generation when the fetch was sent (R7).
     pub generation: u64,
-    /// The leadership followed.
     pub leader_epoch: LeaderEpoch,
-    /// Slices below are not wanted.
+    /// The follower's written offset. It does not need slices that end at or below it.
     pub stored: Offset,
-    /// Whether the leader named the object, or another of the same answer, for this partition.
     pub named: Named,
 }
 
-/// Whether an answer's objects are for a partition.
+/// Whether the leader referenced the objects of a fetch response for a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Named {
-    /// They are: if one cannot be read the partition lacks something.
+    /// The partition is missing records if one of the objects cannot be read.
     Yes,
-    /// A slice of it may lie in them all the same.
+    /// The objects were referenced for other partitions, but may still contain a slice of this one.
     No,
 }

@@ -1,15 +1,17 @@
-//! Fetchers: one per leader broker, on the shard that placement picks.
+//! Replica fetchers. There is one per leader broker, on the shard that [`crate::placement`] assigns to it.
 //!
-//! Path: owner shards say where their followers stand (`tell`) → `session` keeps a replica fetch at the leader (`table`: what
-//! it says and is told) → record bytes go to the owner shards, references to the combiner (`reading`: no more than memory bears).
+//! Follower partitions send their fetch state to the [`ReplicaFetcherManager`] of that shard. The fetcher keeps a fetch
+//! session open with the leader. It passes records to the shards that own the partitions, and references to WAL objects
+//! to the downloader.
 //!
-//! Invariant: a fetcher fetches only from stored ends (Rule: R1), and hands on a row only under the generation for which it was
-//! asked (R7).
+//! Invariants:
+//! - The fetch offset is the end of what the follower has written to its log (R1).
+//! - A response is delivered with the partition generation for which it was requested (R7).
 
 pub mod download;
-mod reading;
-mod session;
-mod table;
+mod download_budget;
+mod fetch_loop;
+mod fetch_session;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -23,8 +25,8 @@ use crate::partition::messages::{FetcherMessage, FetcherUpdate, Followed};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use download::WantedObject;
 
-pub use reading::Place;
-use reading::Reading;
+use download_budget::DownloadBudget;
+pub use download_budget::Place;
 
 /// Runs the replica fetchers of one shard, one per leader broker.
 pub struct ReplicaFetcherManager {
@@ -34,33 +36,33 @@ pub struct ReplicaFetcherManager {
     by_leader: RefCell<BTreeMap<BrokerId, Rc<Fetcher>>>,
 }
 
-/// One followed partition, and whether it rests after an error.
-struct Entry {
+/// A partition that a fetcher fetches, and its backoff after errors.
+struct FetchedPartition {
     followed: Followed,
-    resting_until: Option<Moment>,
+    backoff_until: Option<Moment>,
     backoff: Backoff,
 }
 
-/// The fetcher of one leader.
+/// Fetches from one leader broker.
 struct Fetcher {
     leader: BrokerId,
     downloads: Option<Sender<Vec<WantedObject>>>,
-    entries: RefCell<BTreeMap<PartitionKey, Entry>>,
-    /// Raised when an entry changed, or the leader's address may have.
+    entries: RefCell<BTreeMap<PartitionKey, FetchedPartition>>,
+    /// Notified when a partition's fetch state or the leader's address may have changed.
     wake: Wake,
-    /// The session is to be ended: what it handed out was dropped here.
-    anew: Cell<bool>,
-    /// What is read from buckets, over all sessions.
-    reading: Reading,
-    /// Where the newest object lies that the leader named: if it writes to another one now, a probe finds that.
+    /// Set when a follower has dropped references, which the leader sends again only in a new session.
+    needs_new_session: Cell<bool>,
+    /// Limits the downloads in flight. It outlives sessions.
+    budget: DownloadBudget,
+    /// The bucket of the newest referenced object. If the leader has moved to another bucket, a probe finds that out.
     bucket: Cell<Option<u8>>,
-    /// Sessions begun, and fetches sent in all of them: the leader tells by them which fetch is the younger one (R11).
+    /// The numbers of sessions started and of fetches sent. The leader orders fetches by them (R11).
     sessions: Cell<u64>,
     fetches: Cell<u64>,
-    /// Partitions whose end lies outside the leader's log, which is to be asked where that begins and ends.
+    /// Partitions whose fetch offset is out of range and whose bounds must be requested from the leader.
     out_of_range: RefCell<BTreeMap<PartitionKey, Followed>>,
-    /// It is being asked.
-    finds_ranges: Cell<bool>,
+    /// Whether a task is requesting those bounds.
+    is_fetching_bounds: Cell<bool>,
 }
 
 impl ReplicaListener for ReplicaFetcherManager {
@@ -87,12 +89,15 @@ impl ReplicaFetcherManager {
                 if known.is_some_and(|known| known.followed.generation > followed.generation) {
                     return;
                 }
-                // A new leadership or generation ends a rest: what was refused was asked under the old one.
-                let resting_until = known.and_then(|known| {
+                // A new generation ends the backoff, because the failed fetch belonged to the previous one.
+                let backoff_until = known.and_then(|known| {
                     let same = known.followed.generation == followed.generation;
-                    known.resting_until.filter(|_| same)
+                    known.backoff_until.filter(|_| same)
                 });
-                entries.insert(followed.key, Entry { followed, resting_until, backoff: session::partition_backoff() });
+                entries.insert(
+                    followed.key,
+                    FetchedPartition { followed, backoff_until, backoff: fetch_loop::partition_backoff() },
+                );
             }
             FetcherMessage::Unfollow { key, generation } => {
                 let mut entries = fetcher.entries.borrow_mut();
@@ -100,7 +105,7 @@ impl ReplicaFetcherManager {
                     entries.remove(&key);
                 }
             }
-            FetcherMessage::NewSession => fetcher.anew.set(true),
+            FetcherMessage::NewSession => fetcher.needs_new_session.set(true),
         }
         fetcher.wake.wake();
     }
@@ -113,15 +118,15 @@ impl ReplicaFetcherManager {
                 downloads: self.downloads.clone(),
                 entries: RefCell::default(),
                 wake: Wake::default(),
-                anew: Cell::new(false),
-                reading: Reading::default(),
+                needs_new_session: Cell::new(false),
+                budget: DownloadBudget::default(),
                 bucket: Cell::new(None),
                 sessions: Cell::new(0),
                 fetches: Cell::new(0),
                 out_of_range: RefCell::default(),
-                finds_ranges: Cell::new(false),
+                is_fetching_bounds: Cell::new(false),
             });
-            spawn(Class::Foreground, session::run(self.replicas.clone(), fetcher.clone())).detach();
+            spawn(Class::Foreground, fetch_loop::run(self.replicas.clone(), fetcher.clone())).detach();
             fetcher
         });
         fetcher.clone()

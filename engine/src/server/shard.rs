@@ -106,8 +106,8 @@ impl Shard {
         spawn(Class::Foreground, replicas.outbox.clone().run()).detach();
         spawn(Class::Foreground, replicas.clone().lend()).detach();
         spawn(Class::Foreground, replicas.clone().propose()).detach();
-        spawn(Class::Foreground, self.coordinators.clone().keep_time()).detach();
-        spawn(Class::Background, self.coordinators.clone().keep_retention()).detach();
+        spawn(Class::Foreground, self.coordinators.clone().run_timer_loop()).detach();
+        spawn(Class::Background, self.coordinators.clone().run_offset_expiration_loop()).detach();
         spawn(Class::Background, replicas.clone().look_after_replicas()).detach();
         spawn(Class::Background, replicas.clone().look_after_logs()).detach();
         spawn(Class::Background, replicas.clone().show(self.coordinators.clone())).detach();

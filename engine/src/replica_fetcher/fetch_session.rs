@@ -1,10 +1,10 @@
-//! What a fetcher has said to its leader and was told: the follower's end of a connection's table (`remote/src/wal_tag.rs`).
+//! The follower's side of an incremental replica fetch session. This module performs no I/O.
 //!
-//! Pure. Path: what owner shards told → [`Table::begin`], where the table before does not fit any more → [`Table::changes`] → the
-//! next fetch; its answer → [`Table::take`] → owner shards.
+//! The first fetch of a session lists every partition. Later fetches carry only changes, and responses carry only
+//! watermark updates. [`sakia_remote::wal_tag`] defines the encoding.
 //!
-//! Invariant: the rows of a table keep their generation and leadership, so what is told of a row is for the state that asked
-//! (Rule: R7). A partition that rests stays in the table.
+//! Invariant: an entry keeps its generation and leader epoch for the whole session, so a response always applies to the
+//! state that requested it (R7). A partition stays in the session while it is backing off.
 
 use std::collections::BTreeMap;
 
@@ -14,34 +14,34 @@ use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::wal_tag::{Change, News, RowState};
 use sakia_replication::fetch_table::grown;
 
-use super::Entry;
+use super::FetchedPartition;
 use crate::partition::messages::Followed;
 
-/// The table. An empty one fits nothing that is followed.
+/// The partitions of a session, as the leader knows them. An empty session matches no set of fetched partitions.
 #[derive(Default)]
-pub(super) struct Table {
-    /// In the order of their keys.
-    rows: Vec<Row>,
+pub(super) struct ReplicaFetchSession {
+    /// Sorted by partition.
+    rows: Vec<SessionEntry>,
 }
 
-/// One followed partition.
-pub(super) struct Row {
-    /// As the leader was last told.
+/// One partition of a session.
+pub(super) struct SessionEntry {
+    /// The state that was last sent to the leader.
     pub(super) followed: Followed,
-    rests: bool,
-    /// Whether the leader has found this log to be a beginning of its own: before that it tells nothing of the row.
+    is_backing_off: bool,
+    /// Whether the leader has verified that this log is a prefix of its own. It sends no watermark update before that.
     is_confirmed: bool,
-    /// What the leader told last.
+    /// The latest values from the leader.
     pub(super) high_watermark: Offset,
     pub(super) log_start: Offset,
 }
 
-impl Table {
-    /// A table that the leader knows from Kafka's rows alone.
-    pub(super) fn begin(entries: &BTreeMap<PartitionKey, Entry>) -> Self {
-        let row = |entry: &Entry| Row {
+impl ReplicaFetchSession {
+    /// Starts a session with the state that the standard partition entries of a Fetch request can express.
+    pub(super) fn begin(entries: &BTreeMap<PartitionKey, FetchedPartition>) -> Self {
+        let row = |entry: &FetchedPartition| SessionEntry {
             followed: Followed { bytes_until: None, ..entry.followed.clone() },
-            rests: false,
+            is_backing_off: false,
             is_confirmed: false,
             high_watermark: Offset::ZERO,
             log_start: Offset::ZERO,
@@ -49,9 +49,10 @@ impl Table {
         Self { rows: entries.values().map(row).collect() }
     }
 
-    /// Whether the table can go on: the same partitions, each in the same generation and leadership.
-    pub(super) fn fits(&self, entries: &BTreeMap<PartitionKey, Entry>) -> bool {
-        let same = |(row, entry): (&Row, &Entry)| {
+    /// Returns whether the session can continue: the partitions, generations and leader epochs are unchanged, and no
+    /// fetch offset has decreased.
+    pub(super) fn matches(&self, entries: &BTreeMap<PartitionKey, FetchedPartition>) -> bool {
+        let same = |(row, entry): (&SessionEntry, &FetchedPartition)| {
             let (known, now) = (&row.followed, &entry.followed);
             known.key == now.key
                 && known.generation == now.generation
@@ -61,14 +62,14 @@ impl Table {
         self.rows.len() == entries.len() && self.rows.iter().zip(entries.values()).all(same)
     }
 
-    /// What the next fetch says: everything that the leader does not know. The fetch is sent, or its session ends.
-    pub(super) fn changes(&mut self, entries: &BTreeMap<PartitionKey, Entry>) -> Vec<Change> {
+    /// Returns the changes since the last fetch and marks them as sent. The caller must send them or end the session.
+    pub(super) fn changes(&mut self, entries: &BTreeMap<PartitionKey, FetchedPartition>) -> Vec<Change> {
         let rows = (0..).zip(self.rows.iter_mut().zip(entries.values()));
         rows.filter_map(|(number, (row, entry))| row.change(number, entry)).collect()
     }
 
-    /// Takes news from the leader; `None` if it speaks of something that is not there.
-    pub(super) fn take(&mut self, news: &News) -> Option<&Row> {
+    /// Applies a watermark update. Returns `None` if it refers to an unknown entry or overflows an offset.
+    pub(super) fn apply_update(&mut self, news: &News) -> Option<&SessionEntry> {
         let row = self.rows.get_mut(usize::try_from(news.row).ok()?)?;
         row.high_watermark = grown(row.high_watermark, news.high_watermark)?;
         row.log_start = grown(row.log_start, news.log_start)?;
@@ -76,21 +77,21 @@ impl Table {
         Some(row)
     }
 
-    /// All rows, by number.
-    pub(super) fn rows(&self) -> &[Row] {
+    /// Returns the entries in session order.
+    pub(super) fn rows(&self) -> &[SessionEntry] {
         &self.rows
     }
 
-    /// A partition of the table.
+    /// Returns the fetch state of a partition in the session.
     pub(super) fn find(&self, key: &PartitionKey) -> Option<&Followed> {
         let place = self.rows.binary_search_by_key(key, |row| row.followed.key).ok()?;
         Some(&self.rows[place].followed)
     }
 
-    /// Kafka's rows, which begin the table at the leader.
+    /// Returns the partition entries of the session's first Fetch request.
     pub(super) fn topics(&self, bytes_max: i32) -> Vec<FetchTopic> {
         let mut topics: Vec<FetchTopic> = Vec::new();
-        for Row { followed, .. } in &self.rows {
+        for SessionEntry { followed, .. } in &self.rows {
             let row = FetchPartition {
                 partition: followed.key.partition.get(),
                 current_leader_epoch: followed.leader_epoch.get(),
@@ -113,22 +114,24 @@ impl Table {
     }
 }
 
-impl Row {
-    /// Whether slices that continue this log may be taken from an object that was read for other partitions. Behind a tail that the
-    /// leader does not have they would hide it for ever: the epoch of the last record would be the leader's.
-    pub(super) fn may_take(&self) -> bool {
+impl SessionEntry {
+    /// Returns whether this partition may take slices from objects that were referenced for other partitions.
+    ///
+    /// That is unsafe before the leader has checked the log. A slice appended after a diverging tail would hide the
+    /// divergence for good, because the last record would then have the leader's epoch.
+    pub(super) fn accepts_slices(&self) -> bool {
         self.is_confirmed || is_planted(Planted::TailUnchecked)
     }
 
-    fn change(&mut self, number: u32, entry: &Entry) -> Option<Change> {
+    fn change(&mut self, number: u32, entry: &FetchedPartition) -> Option<Change> {
         let now = &entry.followed;
-        let growth = now.stored.since(self.followed.stored).expect("a table fits what is followed");
-        let state = RowState { rests: entry.resting_until.is_some(), ..awake(now) };
-        let known = RowState { rests: self.rests, ..awake(&self.followed) };
+        let growth = now.stored.since(self.followed.stored).expect("the session matches the fetched partitions");
+        let state = RowState { rests: entry.backoff_until.is_some(), ..active_state(now) };
+        let known = RowState { rests: self.is_backing_off, ..active_state(&self.followed) };
         if growth == OffsetDelta::ZERO && state == known {
             return None;
         }
-        self.rests = state.rests;
+        self.is_backing_off = state.rests;
         self.followed.stored = now.stored;
         self.followed.last_epoch = now.last_epoch;
         self.followed.log_start = now.log_start;
@@ -137,8 +140,8 @@ impl Row {
     }
 }
 
-/// What a fetch says of a partition that does not rest, beside its end.
-fn awake(followed: &Followed) -> RowState {
+/// Returns what a fetch reports, apart from the fetch offset, for a partition that is not backing off.
+fn active_state(followed: &Followed) -> RowState {
     RowState {
         rests: false,
         last_epoch: followed.last_epoch,
@@ -155,10 +158,10 @@ mod tests {
 
     use super::*;
     use crate::placement::ShardId;
-    use crate::replica_fetcher::session::partition_backoff;
+    use crate::replica_fetcher::fetch_loop::partition_backoff;
     use sakia_replication::fetch_table::{FetchRow, FetchTable, TableError};
 
-    fn entry(number: i32, generation: u64) -> Entry {
+    fn entry(number: i32, generation: u64) -> FetchedPartition {
         let topic = u8::try_from(number / 4).expect("a few");
         let key = PartitionKey { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(number % 4) };
         let followed = Followed {
@@ -172,11 +175,11 @@ mod tests {
             bytes_until: None,
             grows: false,
         };
-        Entry { followed, resting_until: None, backoff: partition_backoff() }
+        FetchedPartition { followed, backoff_until: None, backoff: partition_backoff() }
     }
 
-    /// What the leader makes of Kafka's rows.
-    fn received(table: &Table) -> Vec<FetchRow> {
+    /// Decodes the first request's partition entries as the leader does.
+    fn received(session: &ReplicaFetchSession) -> Vec<FetchRow> {
         let row = |topic_id, row: &FetchPartition| {
             let key = PartitionKey { topic_id, partition: PartitionIndex::new(row.partition) };
             let state = RowState {
@@ -186,12 +189,12 @@ mod tests {
             };
             FetchRow::new(key, LeaderEpoch::from_wire(row.current_leader_epoch), Offset::new(row.fetch_offset), state)
         };
-        let topics = table.topics(1);
+        let topics = session.topics(1);
         topics.iter().flat_map(|topic| topic.partitions.iter().map(|found| row(topic.topic_id, found))).collect()
     }
 
-    /// Something happens to one of a few partitions.
-    fn happen(entries: &mut BTreeMap<PartitionKey, Entry>, random: &mut Random) {
+    /// Applies a random change to one of a few partitions.
+    fn mutate(entries: &mut BTreeMap<PartitionKey, FetchedPartition>, random: &mut Random) {
         let number = i32::try_from(random.within(0..12)).expect("a few");
         let fresh = entry(number, random.within(0..1 << 40));
         let key = fresh.followed.key;
@@ -209,66 +212,66 @@ mod tests {
             4 => followed.log_start = followed.stored,
             5 => followed.bytes_until = Some(above(followed.stored, 7)),
             6 => followed.bytes_until = None,
-            7 => entry.resting_until = Some(Moment::from_duration(std::time::Duration::from_millis(50))),
-            8 => entry.resting_until = None,
+            7 => entry.backoff_until = Some(Moment::from_duration(std::time::Duration::from_millis(50))),
+            8 => entry.backoff_until = None,
             _ => followed.stored = above(followed.stored, i64::try_from(random.within(0..300)).expect("small")),
         }
     }
 
     #[test]
-    fn both_ends_know_the_same_whatever_happens() {
+    fn leader_and_follower_agree_after_random_changes() {
         for seed in 0..300 {
             let mut random = Random::seeded(seed);
             let mut entries = BTreeMap::new();
-            let (mut said, mut heard) = (Table::default(), FetchTable::default());
+            let (mut follower, mut leader) = (ReplicaFetchSession::default(), FetchTable::default());
             for number in 1..60 {
-                happen(&mut entries, &mut random);
-                if !said.fits(&entries) {
-                    said = Table::begin(&entries);
-                    heard = FetchTable::begin(received(&said), number);
+                mutate(&mut entries, &mut random);
+                if !follower.matches(&entries) {
+                    follower = ReplicaFetchSession::begin(&entries);
+                    leader = FetchTable::begin(received(&follower), number);
                 }
-                let changes = said.changes(&entries);
-                assert!(said.changes(&entries).is_empty(), "it is said once");
+                let changes = follower.changes(&entries);
+                assert!(follower.changes(&entries).is_empty(), "a change is sent only once");
                 if entries.is_empty() {
-                    assert_eq!(heard.take(number, &changes), Err(TableError::Unknown { number }));
+                    assert_eq!(leader.take(number, &changes), Err(TableError::Unknown { number }));
                     continue;
                 }
-                heard.take(number, &changes).expect("it goes on");
-                for (row, entry) in heard.rows().iter().zip(entries.values()) {
-                    let rests = entry.resting_until.is_some();
+                leader.take(number, &changes).expect("the leader accepts the changes");
+                for (row, entry) in leader.rows().iter().zip(entries.values()) {
+                    let rests = entry.backoff_until.is_some();
                     assert_eq!((row.key, row.end), (entry.followed.key, entry.followed.stored), "seed {seed}");
                     assert_eq!(row.leader_epoch, Some(entry.followed.leader_epoch), "seed {seed}");
-                    assert_eq!(row.state, RowState { rests, ..awake(&entry.followed) }, "seed {seed}");
+                    assert_eq!(row.state, RowState { rests, ..active_state(&entry.followed) }, "seed {seed}");
                 }
                 for row in 0..entries.len() {
-                    let committed = heard.rows()[row].end;
-                    let start = heard.rows()[row].state.log_start.expect("it is said");
-                    let lacks = heard.lacks(row, committed, start);
-                    let news = heard.tell(row, committed, start);
-                    assert!(news.is_some() || !lacks, "news are told");
+                    let committed = leader.rows()[row].end;
+                    let start = leader.rows()[row].state.log_start.expect("the log start offset was sent");
+                    let lacks = leader.lacks(row, committed, start);
+                    let news = leader.tell(row, committed, start);
+                    assert!(news.is_some() || !lacks, "a stale watermark is updated");
                     if let Some(news) = &news {
-                        said.take(news).expect("it has that row");
+                        follower.apply_update(news).expect("the follower knows the entry");
                     }
-                    let told = &said.rows[row];
-                    assert_eq!((told.high_watermark, told.log_start), (committed, start), "seed {seed}");
+                    let known = &follower.rows[row];
+                    assert_eq!((known.high_watermark, known.log_start), (committed, start), "seed {seed}");
                 }
             }
         }
     }
 
     #[test]
-    fn what_does_not_fit_the_table_is_refused() {
+    fn changes_that_do_not_match_the_session_are_rejected() {
         let entries: BTreeMap<_, _> = (0..3).map(|number| entry(number, 1)).map(|e| (e.followed.key, e)).collect();
-        let mut said = Table::begin(&entries);
-        let mut heard = FetchTable::begin(received(&said), 7);
+        let mut follower = ReplicaFetchSession::begin(&entries);
+        let mut leader = FetchTable::begin(received(&follower), 7);
         let change = |row, growth| Change { row, growth: OffsetDelta::new(growth), state: None };
-        assert_eq!(heard.take(7, &[change(3, 1)]), Err(TableError::Misfit { row: 3 }));
-        assert_eq!(heard.take(9, &[]), Err(TableError::Unknown { number: 9 }), "one is missing");
-        assert_eq!(heard.take(8, &[change(2, i64::MAX)]), Ok(()));
-        assert_eq!(heard.take(9, &[change(2, 1)]), Err(TableError::Misfit { row: 2 }));
+        assert_eq!(leader.take(7, &[change(3, 1)]), Err(TableError::Misfit { row: 3 }));
+        assert_eq!(leader.take(9, &[]), Err(TableError::Unknown { number: 9 }), "a fetch was skipped");
+        assert_eq!(leader.take(8, &[change(2, i64::MAX)]), Ok(()));
+        assert_eq!(leader.take(9, &[change(2, 1)]), Err(TableError::Misfit { row: 2 }));
         let news = |row| News { row, high_watermark: OffsetDelta::new(i64::MAX), log_start: OffsetDelta::ZERO };
-        assert!(said.take(&news(3)).is_none());
-        assert!(said.take(&news(2)).is_some());
-        assert!(said.take(&News { high_watermark: OffsetDelta::new(1), ..news(2) }).is_none());
+        assert!(follower.apply_update(&news(3)).is_none());
+        assert!(follower.apply_update(&news(2)).is_some());
+        assert!(follower.apply_update(&News { high_watermark: OffsetDelta::new(1), ..news(2) }).is_none());
     }
 }

@@ -1,0 +1,517 @@
+//! The loop that sends a fetcher's requests to its leader and delivers the responses.
+//!
+//! At most two fetches are in flight. One waits at the leader for new records. When a follower writes records in the
+//! meantime, a second fetch reports the new fetch offset immediately, and its arrival completes the first one.
+//!
+//! A lost connection or dropped references start a new session, in which the leader resends everything from the
+//! followers' fetch offsets.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::future::pending;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sakia_io::sync::select::{Either, either};
+use sakia_io::{Backoff, Class, Moment, Task, half_by_chance, now, sleep, sleep_until, spawn, timeout};
+use sakia_network::peer::{PEER_ANSWER_BYTES_MAX, Peer, PeerAddress, RpcError};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey};
+use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
+use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse, PartitionData, ReplicaState};
+use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use sakia_remote::wal_tag::{FetchPlace, WalRequest, WalResponse, WalTagError, Wants};
+use tracing::{debug, info, warn};
+
+use super::download::LONG_SLICE_BYTES;
+use super::fetch_session::{ReplicaFetchSession, SessionEntry};
+use super::{FetchedPartition, Fetcher};
+use crate::partition::messages::{Followed, Replicated, ReplicatedBytes};
+use crate::placement::ShardId;
+use crate::replica_fetcher::download::{Named, WantedObject, WantedSlice};
+use crate::replica_manager::ReplicaManager;
+use crate::replica_manager::messages::ReplicaMessage;
+
+/// This Fetch version has topic ids, replica epochs and the tagged field for the remote WAL.
+const FETCH_VERSION: i16 = 17;
+const LIST_OFFSETS_VERSION: i16 = 8;
+
+/// Timeout of a ListOffsets request to the leader.
+const LIST_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The fetch that waits at the leader, and the one that reports newer fetch offsets.
+const MAX_FETCHES_IN_FLIGHT: usize = 2;
+
+/// New fetch offsets are reported once no write is pending or none has finished for this long, so that one fetch
+/// reports all slices of an object.
+const REPORT_LINGER: Duration = Duration::from_micros(60);
+
+/// The longest that reporting is delayed after the first write finishes.
+const MAX_REPORT_DELAY: Duration = Duration::from_micros(300);
+
+/// The initial backoff of a partition whose fetch failed, usually because one of the two brokers has stale metadata. It
+/// doubles with each failure and is reset by an update from the partition.
+const INITIAL_PARTITION_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_PARTITION_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The delay before reconnecting, including jitter.
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Interval between warnings about a leader that cannot be reached.
+const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A fetch in flight and the session that its response refers to.
+struct InFlightFetch {
+    session: Rc<RefCell<ReplicaFetchSession>>,
+    response: Task<Result<FetchResponse, RpcError>>,
+}
+
+/// The state of one connection to the leader.
+struct LeaderConnection {
+    peer: Rc<Peer>,
+    /// The session of the most recent fetch.
+    session: Rc<RefCell<ReplicaFetchSession>>,
+    in_flight: VecDeque<InFlightFetch>,
+}
+
+/// Returns the initial backoff of a partition whose fetch fails.
+pub(super) fn partition_backoff() -> Backoff {
+    Backoff::new(INITIAL_PARTITION_BACKOFF, MAX_PARTITION_BACKOFF)
+}
+
+/// Fetches from the leader for as long as the shard runs.
+pub(super) async fn run(replicas: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
+    let mut unreachable_since: Option<Moment> = None;
+    loop {
+        if fetcher.entries.borrow().is_empty() {
+            unreachable_since = None;
+            fetcher.wake.wait().await;
+            continue;
+        }
+        match connect(&replicas, &fetcher) {
+            Some(peer) => {
+                fetcher.needs_new_session.set(false);
+                let started = now();
+                fetcher.sessions.set(fetcher.sessions.get() + 1);
+                let ended = run_session(&replicas, &fetcher, peer.clone()).await;
+                debug!(leader = %fetcher.leader, reason = %ended, "replica fetch session ended");
+                if matches!(ended, SessionEnd::Failed(_)) {
+                    notify_leader_unavailable(&replicas, &fetcher).await;
+                }
+                unreachable_since = warn_if_unreachable(&peer, &ended, unreachable_since.unwrap_or(started));
+                // Reconnect immediately, unless new sessions are being requested in quick succession.
+                if matches!(ended, SessionEnd::Restart) && now() - started >= RECONNECT_BACKOFF {
+                    continue;
+                }
+            }
+            None => debug!(leader = %fetcher.leader, "cannot fetch: the leader's address is unknown"),
+        }
+        let _ = timeout(half_by_chance(RECONNECT_BACKOFF), fetcher.wake.wait()).await;
+        sleep(RECONNECT_BACKOFF / 2).await;
+    }
+}
+
+/// Periodically warns about an unreachable leader, whose advertised address may not be routable from this broker.
+///
+/// Returns the time from which the next warning is counted, or `None` if a session was established.
+fn warn_if_unreachable(peer: &Peer, ended: &SessionEnd, since: Moment) -> Option<Moment> {
+    let SessionEnd::Unreachable(error) = ended else { return None };
+    if now() - since < UNREACHABLE_LOG_INTERVAL {
+        return Some(since);
+    }
+    let address = peer.address();
+    warn!(host = address.host, port = address.port, error = %error, "failed to establish a replica fetch session at the leader's advertised address");
+    Some(now())
+}
+
+/// Creates a client that connects on its first request. Returns `None` if the leader's address is unknown.
+fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<Peer>> {
+    let (_, host, port, _) = replicas.addresses_of(vec![fetcher.leader]).pop()?;
+    let client_id = format!("sakia-replica-{}", replicas.settings.node_id);
+    let address = PeerAddress { host, port, client_id, answer_bytes_max: PEER_ANSWER_BYTES_MAX };
+    let sent_bytes = replicas.counters.replication_control_bytes_out.clone();
+    Some(Rc::new(Peer::new(address, Class::Foreground).counted(sent_bytes)))
+}
+
+/// Why a session ended.
+#[derive(Debug, thiserror::Error)]
+enum SessionEnd {
+    #[error("a follower partition requested a new session")]
+    Restart,
+    #[error("no partitions to fetch")]
+    Idle,
+    /// The session's first fetch got no response.
+    #[error(transparent)]
+    Unreachable(RpcError),
+    #[error(transparent)]
+    Failed(SessionError),
+}
+
+/// Why a session failed after the leader had responded.
+#[derive(Debug, thiserror::Error)]
+enum SessionError {
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    #[error("the leader rejected the fetch: {}", .0.name())]
+    Rejected(ErrorCode),
+    #[error("invalid remote WAL field in the fetch response: {0}")]
+    InvalidWalField(#[from] WalTagError),
+    #[error("invalid watermark update for partition entry {entry}")]
+    InvalidWatermarkUpdate { entry: u32 },
+}
+
+async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: Rc<Peer>) -> SessionEnd {
+    let mut is_established = false;
+    let mut connection = LeaderConnection { peer, session: Rc::default(), in_flight: VecDeque::new() };
+    loop {
+        if fetcher.needs_new_session.take() {
+            return SessionEnd::Restart;
+        }
+        if connection.in_flight.is_empty() {
+            fetcher.budget.wait_for_capacity().await;
+            match send_fetch(replicas, fetcher, &mut connection) {
+                Sent::Yes => {}
+                Sent::Nothing if fetcher.entries.borrow().is_empty() => return SessionEnd::Idle,
+                Sent::Nothing => {
+                    let _ = timeout(INITIAL_PARTITION_BACKOFF, fetcher.wake.wait()).await;
+                    continue;
+                }
+            }
+        }
+        let full = connection.in_flight.len() >= MAX_FETCHES_IN_FLIGHT;
+        let first = connection.in_flight.front_mut().expect("a fetch is in flight");
+        let moved = async {
+            if full {
+                pending::<()>().await;
+            }
+            // A partition needs a new fetch when its backoff ends, because the waiting fetch does not include it.
+            either(fetcher.wake.wait(), wait_for_backoff(fetcher)).await
+        };
+        match either(&mut first.response, moved).await {
+            Either::Left(response) => {
+                let session = connection.in_flight.pop_front().expect("a fetch was in flight").session;
+                match response {
+                    Ok(response) => {
+                        if !std::mem::replace(&mut is_established, true) {
+                            info!(leader = %fetcher.leader, "established replica fetch session");
+                        }
+                        if let Err(error) =
+                            handle_response(replicas, fetcher, &session, response, &connection.peer).await
+                        {
+                            return SessionEnd::Failed(error);
+                        }
+                    }
+                    Err(error) if is_established => return SessionEnd::Failed(error.into()),
+                    Err(error) => return SessionEnd::Unreachable(error),
+                }
+            }
+            Either::Right(_) => {
+                let until = now() + MAX_REPORT_DELAY;
+                while expects_more_updates(fetcher, &connection.session)
+                    && now() < until
+                    && timeout(REPORT_LINGER, fetcher.wake.wait()).await.is_ok()
+                {}
+                fetcher.budget.wait_for_capacity().await;
+                send_fetch(replicas, fetcher, &mut connection);
+            }
+        }
+    }
+}
+
+/// Waits until the earliest backoff ends.
+async fn wait_for_backoff(fetcher: &Fetcher) {
+    let first = fetcher.entries.borrow().values().filter_map(|entry| entry.backoff_until).min();
+    match first {
+        Some(until) => sleep_until(until).await,
+        None => pending().await,
+    }
+}
+
+/// Returns whether more updates are imminent: a write is pending, or the set of partitions is changing.
+fn expects_more_updates(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSession>) -> bool {
+    let entries = fetcher.entries.borrow();
+    entries.values().any(|entry| entry.followed.grows) || !session.borrow().matches(&entries)
+}
+
+/// Notes that records are being delivered to a partition, which sends an update once it has written them.
+fn expect_write(fetcher: &Fetcher, key: &PartitionKey, generation: u64) {
+    if let Some(entry) = fetcher.entries.borrow_mut().get_mut(key)
+        && entry.followed.generation == generation
+    {
+        entry.followed.grows = true;
+    }
+}
+
+/// Whether a fetch was sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sent {
+    Yes,
+    Nothing,
+}
+
+/// Sends a fetch for all partitions that are not backing off.
+///
+/// Sends nothing if all partitions are backing off, if a fetch in flight already reports the same state, or if this
+/// broker is not registered, because the leader accepts replica state only with a broker epoch (R11).
+fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: &mut LeaderConnection) -> Sent {
+    let at = now();
+    let mut entries = fetcher.entries.borrow_mut();
+    for entry in entries.values_mut() {
+        entry.backoff_until = entry.backoff_until.filter(|until| at < *until);
+    }
+    let Some(replica_epoch) = replicas.registration() else { return Sent::Nothing };
+    if entries.values().all(|entry| entry.backoff_until.is_some()) {
+        return Sent::Nothing;
+    }
+    let settings = &replicas.settings.replica;
+    // The response limit is also the partition limit, because an object is read once however much of it belongs to one
+    // partition. The leader limits direct replication by its own `replica.fetch.max.bytes`.
+    let bytes_max = i32::try_from(settings.response_bytes).unwrap_or(i32::MAX);
+    let mut topics = Vec::new();
+    if !connection.session.borrow().matches(&entries) {
+        let session = ReplicaFetchSession::begin(&entries);
+        topics = session.topics(bytes_max);
+        connection.session = Rc::new(RefCell::new(session));
+    }
+    let changes = connection.session.borrow_mut().changes(&entries);
+    if topics.is_empty() && changes.is_empty() && !connection.in_flight.is_empty() {
+        return Sent::Nothing;
+    }
+    fetcher.fetches.set(fetcher.fetches.get() + 1);
+    let place = FetchPlace { session: fetcher.sessions.get(), number: fetcher.fetches.get() };
+    let wants = if replicas.can_read_objects(fetcher.bucket.get()) { Wants::References } else { Wants::Bytes };
+    let request = FetchRequest {
+        max_wait_ms: i32::try_from(settings.fetch_wait_max.as_millis()).unwrap_or(i32::MAX),
+        min_bytes: 1,
+        max_bytes: bytes_max,
+        topics,
+        replica_state: ReplicaState { replica_id: replicas.settings.node_id.get(), replica_epoch: replica_epoch.get() },
+        sakia_wal: Some(WalRequest { place, wants, changes }.encode()),
+        ..FetchRequest::default()
+    };
+    let request_timeout = settings.fetch_wait_max * 2 + Duration::from_secs(5);
+    let peer = connection.peer.clone();
+    let response = spawn(Class::Foreground, async move { peer.call(&request, FETCH_VERSION, request_timeout).await });
+    connection.in_flight.push_back(InFlightFetch { session: connection.session.clone(), response });
+    Sent::Yes
+}
+
+/// Delivers the contents of a fetch response to the partitions and the downloader.
+async fn handle_response(
+    replicas: &Rc<ReplicaManager>,
+    fetcher: &Rc<Fetcher>,
+    session: &RefCell<ReplicaFetchSession>,
+    response: FetchResponse,
+    peer: &Rc<Peer>,
+) -> Result<(), SessionError> {
+    if response.error_code != ErrorCode::None.code() {
+        return Err(SessionError::Rejected(ErrorCode::from_wire(response.error_code)));
+    }
+    let mut by_shard: BTreeMap<ShardId, Vec<Replicated>> = BTreeMap::new();
+    if let Some(wal) = &response.sakia_wal {
+        let wal = WalResponse::decode(wal)?;
+        for news in &wal.news {
+            let mut session = session.borrow_mut();
+            let row = session.apply_update(news).ok_or(SessionError::InvalidWatermarkUpdate { entry: news.row })?;
+            let what = ReplicatedBytes::News { high_watermark: row.high_watermark, log_start: row.log_start };
+            by_shard.entry(row.followed.shard).or_default().push(replicated(&row.followed, what));
+        }
+        request_downloads(fetcher, session, wal).await;
+    }
+    let mut out_of_range = Vec::new();
+    for topic in response.responses {
+        for row in topic.partitions {
+            let session = session.borrow();
+            let Some(followed) = PartitionIndex::from_wire(row.partition_index)
+                .and_then(|partition| session.find(&PartitionKey { topic_id: topic.topic_id, partition }))
+            else {
+                continue;
+            };
+            if ErrorCode::from_wire(row.error_code) == ErrorCode::OffsetOutOfRange {
+                back_off(fetcher, followed);
+                out_of_range.push(followed.clone());
+                continue;
+            }
+            let Some(what) = partition_result(fetcher, followed, row) else { continue };
+            by_shard.entry(followed.shard).or_default().push(replicated(followed, what));
+        }
+    }
+    deliver(replicas, by_shard).await;
+    request_log_bounds(replicas, fetcher, peer, out_of_range);
+    Ok(())
+}
+
+/// Tags a result with the generation and leader epoch that requested it (R7).
+fn replicated(followed: &Followed, what: ReplicatedBytes) -> Replicated {
+    Replicated { key: followed.key, generation: followed.generation, leader_epoch: followed.leader_epoch, what }
+}
+
+async fn deliver(replicas: &Rc<ReplicaManager>, by_shard: BTreeMap<ShardId, Vec<Replicated>>) {
+    for (owner, rows) in by_shard {
+        replicas.deliver(owner, ReplicaMessage::Replicated(rows)).await;
+    }
+}
+
+/// Notifies all partitions that the leader is unavailable. The next session resends their high watermarks.
+async fn notify_leader_unavailable(replicas: &Rc<ReplicaManager>, fetcher: &Fetcher) {
+    let mut by_shard: BTreeMap<ShardId, Vec<Replicated>> = BTreeMap::new();
+    for FetchedPartition { followed, .. } in fetcher.entries.borrow().values() {
+        by_shard.entry(followed.shard).or_default().push(replicated(followed, ReplicatedBytes::Silence));
+    }
+    deliver(replicas, by_shard).await;
+}
+
+/// Interprets one partition's response. Returns `None` if there is nothing to deliver.
+fn partition_result(fetcher: &Rc<Fetcher>, followed: &Followed, row: PartitionData) -> Option<ReplicatedBytes> {
+    match ErrorCode::from_wire(row.error_code) {
+        ErrorCode::None => {}
+        // A metadata update on this broker or on the leader will resolve the error.
+        error => {
+            debug!(partition = %followed.key, error = error.name(), "replica fetch failed; backing off");
+            back_off(fetcher, followed);
+            return Some(ReplicatedBytes::Silence);
+        }
+    }
+    let diverging = &row.diverging_epoch;
+    if let (Some(epoch), Some(end)) = (LeaderEpoch::from_wire(diverging.epoch), Offset::from_wire(diverging.end_offset))
+    {
+        back_off(fetcher, followed);
+        return Some(ReplicatedBytes::Diverging { epoch, end });
+    }
+    let records = row.records?;
+    expect_write(fetcher, &followed.key, followed.generation);
+    // The high watermark and log start offset arrive in the remote WAL field instead.
+    Some(ReplicatedBytes::Records(records))
+}
+
+/// Leaves a partition out of the next fetches until its backoff ends or its generation changes.
+fn back_off(fetcher: &Fetcher, followed: &Followed) {
+    if let Some(entry) = fetcher.entries.borrow_mut().get_mut(&followed.key)
+        && entry.followed.generation == followed.generation
+    {
+        entry.backoff_until = Some(now() + entry.backoff.next_delay());
+    }
+}
+
+/// Requests one download per referenced object. Any partition whose log the leader has checked may take a slice of it.
+async fn request_downloads(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSession>, wal: WalResponse) {
+    let (Some(downloads), Some(newest)) = (&fetcher.downloads, wal.objects.last()) else { return };
+    fetcher.bucket.set(Some(newest.object.bucket));
+    let mut named = wal.named.iter().peekable();
+    let wanted: Arc<[WantedSlice]> = (0..)
+        .zip(session.borrow().rows())
+        .filter(|(_, row)| row.accepts_slices())
+        .map(|(number, SessionEntry { followed, .. })| WantedSlice {
+            key: followed.key,
+            shard: followed.shard,
+            generation: followed.generation,
+            leader_epoch: followed.leader_epoch,
+            stored: followed.stored,
+            named: if named.next_if_eq(&number).is_some() { Named::Yes } else { Named::No },
+        })
+        .collect();
+    let named = wanted.iter().filter(|slice| slice.named == Named::Yes);
+    let bytes: u64 = wal.objects.iter().map(|object| u64::from(object.get_end)).sum();
+    // The offsets of many short slices are reported in one fetch, and those of long slices as each is written.
+    if bytes < LONG_SLICE_BYTES * u64::try_from(named.clone().count()).expect("usize fits u64") {
+        named.for_each(|slice| expect_write(fetcher, &slice.key, slice.generation));
+    }
+    let objects = wal.objects.into_iter().map(|object| {
+        let place = fetcher.budget.acquire(u64::from(object.get_end));
+        WantedObject { object, wanted: wanted.clone(), place }
+    });
+    let _ = downloads.send(objects.collect()).await;
+}
+
+/// Requests the leader's log bounds for partitions whose fetch offset is out of range.
+///
+/// Only one task does this at a time. Partitions that are added meanwhile go into its next request.
+fn request_log_bounds(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: &Rc<Peer>, followed: Vec<Followed>) {
+    if followed.is_empty() {
+        return;
+    }
+    fetcher.out_of_range.borrow_mut().extend(followed.into_iter().map(|followed| (followed.key, followed)));
+    if fetcher.is_fetching_bounds.replace(true) {
+        return;
+    }
+    let (replicas, fetcher, peer) = (replicas.clone(), fetcher.clone(), peer.clone());
+    spawn(Class::Foreground, async move {
+        loop {
+            let followed: Vec<Followed> = fetcher.out_of_range.take().into_values().collect();
+            if followed.is_empty() {
+                break;
+            }
+            let rows = fetch_log_bounds(&replicas, &fetcher, &peer, &followed).await;
+            deliver(&replicas, rows).await;
+        }
+        fetcher.is_fetching_bounds.set(false);
+    })
+    .detach();
+}
+
+/// Returns the leader's log bounds, grouped by the owning shard. A partition for which the leader returns none is left
+/// out, and is retried when its next fetch fails.
+async fn fetch_log_bounds(
+    replicas: &Rc<ReplicaManager>,
+    fetcher: &Fetcher,
+    peer: &Rc<Peer>,
+    followed: &[Followed],
+) -> BTreeMap<ShardId, Vec<Replicated>> {
+    let log_starts = list_offsets(replicas, peer, followed, EARLIEST).await;
+    let starts = list_offsets(replicas, peer, followed, EARLIEST_LOCAL).await;
+    let ends = list_offsets(replicas, peer, followed, LATEST).await;
+    let mut by_shard: BTreeMap<ShardId, Vec<Replicated>> = BTreeMap::new();
+    let mut unknown = 0_usize;
+    for followed in followed {
+        let key = &followed.key;
+        let (Some(&log_start), Some(&leader_start), Some(&leader_end)) =
+            (log_starts.get(key), starts.get(key), ends.get(key))
+        else {
+            unknown += 1;
+            continue;
+        };
+        let what = ReplicatedBytes::OutOfRange { log_start, leader_start, leader_end };
+        by_shard.entry(followed.shard).or_default().push(replicated(followed, what));
+    }
+    if unknown > 0 {
+        warn!(leader = %fetcher.leader, partitions = unknown, "the leader did not return log start and end offsets");
+    }
+    by_shard
+}
+
+/// Sends ListOffsets for a special timestamp and returns the offsets found. `followed` must be sorted by partition.
+async fn list_offsets(
+    replicas: &ReplicaManager,
+    peer: &Peer,
+    followed: &[Followed],
+    timestamp: i64,
+) -> BTreeMap<PartitionKey, Offset> {
+    let row = |followed: &Followed| ListOffsetsPartition {
+        partition_index: followed.key.partition.get(),
+        current_leader_epoch: followed.leader_epoch.get(),
+        timestamp,
+    };
+    // ListOffsets identifies topics only by name.
+    let topics = replicas.with_image(|image| {
+        let of_topics = followed.chunk_by(|one, next| one.key.topic_id == next.key.topic_id);
+        let topic = |of_topic: &[Followed]| {
+            let name = image.topic(&of_topic[0].key.topic_id)?.name.clone();
+            Some(ListOffsetsTopic { name, partitions: of_topic.iter().map(row).collect() })
+        };
+        of_topics.filter_map(topic).collect()
+    });
+    let replica_id = replicas.settings.node_id.get();
+    let request = ListOffsetsRequest { replica_id, topics, ..ListOffsetsRequest::default() };
+    let Ok(response) = peer.call(&request, LIST_OFFSETS_VERSION, LIST_OFFSETS_TIMEOUT).await else {
+        return BTreeMap::new();
+    };
+    let rows = response.topics.into_iter().flat_map(|topic| {
+        let topic_id = replicas.with_image(|image| Some(image.topic_named(&topic.name)?.id));
+        topic.partitions.into_iter().filter_map(move |row| {
+            let key = PartitionKey { topic_id: topic_id?, partition: PartitionIndex::from_wire(row.partition_index)? };
+            Some((key, Offset::from_wire(row.offset)?))
+        })
+    });
+    rows.collect()
+}
