@@ -1,4 +1,4 @@
-//! Which batches of a part a reader gets. Pure.
+//! Selects the record batches that a read returns from a buffer in memory. This module performs no I/O.
 
 use std::ops::Range;
 
@@ -8,18 +8,18 @@ use sakia_protocol::ids::Offset;
 
 use crate::partition::remote_reader::ReadBounds;
 
-/// What a part has of it.
+/// The batches of a buffer that satisfy the bounds of a read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Found {
-    /// These bytes, whole batches, and the offset behind them.
+    /// The byte range of the selected batches, and the offset after the last one.
     Batches(Range<usize>, Offset),
-    /// There is a batch, but a bound leaves no room for it.
+    /// The next batch exists, but exceeds the offset bound or the size limit.
     Withheld,
-    /// No batch of it ends behind `from`.
+    /// Every batch ends at or before the first requested offset.
     Nothing,
 }
 
-/// Picks from the batches of a part, whose checksum was right.
+/// Selects consecutive whole batches within `bounds`. The caller must have verified the checksum of `bytes`.
 #[must_use]
 pub(crate) fn select(bytes: &[u8], wanted: ReadBounds) -> Found {
     let mut taken: Option<(Range<usize>, Offset)> = None;
@@ -44,7 +44,7 @@ mod tests {
 
     use super::*;
 
-    /// Batches of two records, from offset 10 on; and where each ends.
+    /// Returns three batches of two records each, starting at offset 10, and the end position of each batch.
     fn part() -> (Vec<u8>, Vec<usize>) {
         let (mut bytes, mut ends) = (Vec::new(), Vec::new());
         for number in 0..3 {
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_batches_are_given_up_to_the_bounds() {
+    fn selects_whole_batches_within_bounds() {
         let (bytes, ends) = part();
         let find = |from, below, bytes_max, at_least_one| {
             let wanted = ReadBounds { from: Offset::new(from), below: Offset::new(below), bytes_max, at_least_one };
@@ -69,8 +69,12 @@ mod tests {
         };
         let all = |range, next| Found::Batches(range, Offset::new(next));
         assert_eq!(find(0, 99, 1 << 20, AtLeastOne::No), all(0..ends[2], 16));
-        assert_eq!(find(13, 99, 1 << 20, AtLeastOne::No), all(ends[0]..ends[2], 16), "from within a batch");
-        assert_eq!(find(10, 15, 1 << 20, AtLeastOne::No), all(0..ends[1], 14), "not above the high watermark");
+        assert_eq!(
+            find(13, 99, 1 << 20, AtLeastOne::No),
+            all(ends[0]..ends[2], 16),
+            "the read starts in the middle of a batch"
+        );
+        assert_eq!(find(10, 15, 1 << 20, AtLeastOne::No), all(0..ends[1], 14), "the read stops at the high watermark");
         assert_eq!(find(12, 99, ends[0], AtLeastOne::No), all(ends[0]..ends[1], 14));
         assert_eq!(find(12, 99, 1, AtLeastOne::Yes), all(ends[0]..ends[1], 14));
         assert_eq!(find(12, 99, 1, AtLeastOne::No), Found::Withheld);

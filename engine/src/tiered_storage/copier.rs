@@ -1,6 +1,6 @@
 //! Copies a leader's closed segments to tiered storage (KIP-405).
 //!
-//! A copy has five steps: publish `COPY_SEGMENT_STARTED`, upload the parts, upload the segment index, list the objects
+//! A copy has five steps: publish `COPY_SEGMENT_STARTED`, upload the parts, upload the manifest, list the objects
 //! to verify them, and publish `COPY_SEGMENT_FINISHED`.
 //!
 //! Invariant: a segment counts as copied only after all of its objects are durable.
@@ -88,15 +88,20 @@ async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) ->
     let aborted = state.partition.aborted(transactions, closed.next).await?.ok_or(TieringError::OpenTransaction)?;
     let producers = log.snapshot_at(closed.next).await?;
     let length = parts.iter().map(|part| part.length).sum();
-    let contents = Contents { base, parts, epochs, producers, aborted }.encode();
-    let contents_length = u32::try_from(contents.len()).expect("a segment index is smaller than 4 GiB");
-    let index_key = service.key_space().contents(&key, &segment);
-    objects.insert(index_key.clone(), u64::from(contents_length));
-    put_with_retry(&*service.store, index_key, vec![contents]).await?;
+    let manifest = Contents { base, parts, epochs, producers, aborted }.encode();
+    let manifest_length = u32::try_from(manifest.len()).expect("a segment manifest is smaller than 4 GiB");
+    let manifest_key = service.key_space().contents(&key, &segment);
+    objects.insert(manifest_key.clone(), u64::from(manifest_length));
+    put_with_retry(&*service.store, manifest_key, vec![manifest]).await?;
     verify_upload(&*service.store, service.key_space().segment_prefix(&key, &segment), &objects).await?;
     task.check_leader()?;
     check_contiguous(state, copied_before)?;
-    task.publish_state(segment.id, SegmentState::CopyFinished, Some(Copied { length, contents_length })).await?;
+    task.publish_state(
+        segment.id,
+        SegmentState::CopyFinished,
+        Some(Copied { length, contents_length: manifest_length }),
+    )
+    .await?;
     if state.copied_end() < Some(closed.next) {
         return Err(TieringError::DeletedAfterCopy);
     }
@@ -195,7 +200,7 @@ fn epochs_from(epochs: &[(LeaderEpoch, Offset)], base: Offset) -> Vec<(LeaderEpo
     epochs[first..].iter().map(|(epoch, start)| (*epoch, (*start).max(base))).collect()
 }
 
-/// Validates every batch of a part, so that local corruption is never uploaded, and returns the part's index entry.
+/// Validates every batch of a part, so that local corruption is never uploaded, and returns the part's manifest entry.
 fn validate_part(chunks: &[Bytes], next: Offset) -> Result<Part, ScanEnd> {
     let mut part = Part { next, length: 0, crc32c: 0, max_timestamp_ms: -1 };
     for chunk in chunks {

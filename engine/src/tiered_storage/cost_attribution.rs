@@ -1,9 +1,11 @@
-//! The slow store on the metrics page: what each topic does there (KIP-963), and who reads it (KIP-1267).
+//! Attributes the cost of tiered storage reads to clients and topics (KIP-1267).
 //!
-//! Path: each GET of something to read → [`ClientCosts`] → series by client id and topic: a request when it is sent, its bytes when all of
-//! them came, else an error with its kind. So requests are what the store bills, and failed ones cost no bytes.
-//! Invariant: at most `remote.log.metrics.max.client.sensors` pairs of client and topic have series. Beyond it the pair that read longest ago
-//! ends at once, and its totals go on in the series `__other__`: sums stay exact.
+//! Each GET counts as a request when it is sent. It then counts its bytes if it succeeds, or an error of some type if
+//! it fails. Requests therefore match what the store bills, and a failed request adds no bytes.
+//!
+//! Invariant: at most `remote.log.metrics.max.client.sensors` pairs of client ID and topic have their own series.
+//! Beyond that, the least recently used pair is evicted and its totals are added to the `__other__` series, so sums
+//! stay exact.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,11 +17,11 @@ use sakia_remote::cost::{GIB, Prices, billionths};
 
 use super::lru::Recency;
 
-/// Who pays for what brokers read there for themselves, where a replica begins behind segments that no disk has: so the sums over all who pay
-/// are what was read. A client that calls itself so pays there as well.
+/// The client ID label for reads that the broker makes itself, when a replica starts its log after the remote segments.
+/// With it, the series add up to all reads. A client that uses this ID is counted in the same series.
 pub(super) const BROKER: &str = "__broker__";
 
-/// Families by client id and topic.
+/// The metric families that are labelled by client ID and topic.
 #[derive(Clone)]
 pub struct ClientFamilies {
     requests: Counters,
@@ -30,41 +32,47 @@ pub struct ClientFamilies {
 }
 
 const fn by_client(name: &'static str, help: &'static str) -> Description {
-    // Who counts keeps the bound.
+    // `CostAttribution` enforces its own limit on the number of series.
     Description::new(name, help).labels(&["client_id", "topic"]).series_max(usize::MAX)
 }
 
 impl ClientFamilies {
-    /// Registers them.
+    /// Registers the families.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let counter = |name, help, kafka| registry.counters(by_client(name, help).kafka(kafka));
         let errors = by_client(
             "kafka_server_remote_fetch_errors_total",
-            "GETs sent to the slow store for a client that gave nothing, by kind: `timeout`, `not_found`, `throttled` or `storage_error`.",
+            "Failed GETs to tiered storage on behalf of a client, by type: `timeout`, `not_found`, \
+                 `throttled` or `storage_error`.",
         );
         let dollars = by_client(
             "kafka_server_remote_fetch_cost_usd_total",
-            "What a client's reads of the slow store cost, at `remote.log.price.gets.1000` and `remote.log.price.read.gib`.",
+            "Cost of a client's reads from tiered storage, priced by `remote.log.price.gets.1000` and \
+                 `remote.log.price.read.gib`.",
         );
-        let latency =
-            by_client("kafka_server_remote_fetch_latency_seconds", "Time of GETs sent to the slow store for a client.");
+        let latency = by_client(
+            "kafka_server_remote_fetch_latency_seconds",
+            "Latency of GETs to tiered storage on behalf of a client.",
+        );
         let latency = registry.histograms(latency.unit(Unit::Millionth).precise(), STORE_MICROS);
         let recent = by_client(
             "kafka_server_remote_fetch_recent_latency_seconds",
-            "Time of GETs sent to the slow store for a client: quantiles over all shards of the last 2.5 to 5 minutes, to 1 %.",
+            "Latency quantiles of GETs to tiered storage on behalf of a client, across all shards for the \
+                 last 2.5 to 5 minutes, accurate to 1%.",
         );
         let recent = recent.kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchLatency,client-id=*,topic=*");
         registry.summaries(recent.unit(Unit::Millionth), &latency);
         Self {
             requests: counter(
                 "kafka_server_remote_fetch_requests_total",
-                "GETs sent to the slow store for fetches, and for offsets that are asked for by time, each attempt counted. `__broker__`: for replicas that begin behind it.",
+                "GETs to tiered storage for fetches and timestamp lookups, including retries. The client ID \
+                     `__broker__` counts reads by replicas that rebuild their state.",
                 "kafka.server:type=RemoteFetchMetrics,name=RemoteFetchRequestsPerSec,client-id=*,topic=*",
             ),
             bytes: counter(
                 "kafka_server_remote_fetch_bytes_total",
-                "Bytes that came from the slow store for a client.",
+                "Bytes downloaded from tiered storage on behalf of a client.",
                 "kafka.server:type=RemoteFetchMetrics,name=RemoteFetchBytesPerSec,client-id=*,topic=*",
             ),
             errors: registry.counters(
@@ -78,9 +86,10 @@ impl ClientFamilies {
     }
 }
 
+/// A client ID and a topic name.
 type Pair = (Box<str>, Box<str>);
 
-/// The series of one client and topic. Nobody else holds them, so that they can end.
+/// The series of one client ID and topic. No other handles to them exist, so they can be evicted.
 struct Series {
     requests: Counter,
     bytes: Counter,
@@ -92,12 +101,13 @@ struct Series {
 #[derive(Default)]
 struct Known {
     pairs: BTreeMap<Pair, Series>,
-    /// By their last read.
+    /// The pairs in the order of their last read.
     recency: Recency<Pair>,
 }
 
 impl Known {
-    /// `false`: the pair has no series yet, or none for errors of this kind.
+    /// Updates the series of a pair. Returns `false` if they do not exist yet, or if the counter for the error type
+    /// does not.
     fn count(&mut self, pair: &Pair, kind: Option<&'static str>, count: &impl Fn(&Series)) -> bool {
         let Some(series) = self.pairs.get(pair) else { return false };
         if kind.is_some_and(|kind| !series.errors.contains_key(kind)) {
@@ -108,7 +118,7 @@ impl Known {
         true
     }
 
-    /// Takes out the pair that read longest ago if there is no room for another one.
+    /// Removes and returns the least recently used pair if the limit has been reached.
     fn make_room(&mut self, pairs_max: usize) -> Option<(Pair, Series)> {
         if self.pairs.len() < pairs_max {
             return None;
@@ -124,25 +134,26 @@ impl Known {
     }
 }
 
-/// Who reads the slow store, and what that costs. One for a process.
+/// Records requests, bytes, errors, latency and cost for each client ID and topic. All shards share one instance.
 pub struct ClientCosts {
     families: ClientFamilies,
     pairs_max: usize,
     prices: Prices,
-    /// Series that nobody else holds. Locked to count, never while a family is asked: that may wait for a page that is being written.
+    /// This lock is held while counting, but never while a family is accessed, because that may wait for a running
+    /// scrape.
     known: Mutex<Known>,
-    /// Held by who makes series and ends others. Whoever has his counts meanwhile.
+    /// Serializes the creation and eviction of series. Clients whose series exist keep counting without this lock.
     changing: Mutex<()>,
 }
 
 impl ClientCosts {
-    /// Nobody has read yet.
+    /// Creates an instance that keeps series for at most `max_pairs` pairs of client ID and topic.
     #[must_use]
     pub fn new(families: ClientFamilies, pairs_max: usize, prices: Prices) -> Self {
         Self { families, pairs_max, prices, known: Mutex::default(), changing: Mutex::default() }
     }
 
-    /// A GET is sent.
+    /// Records that a GET was sent.
     pub fn sent(&self, client_id: &str, topic: &str) {
         self.count(client_id, topic, None, |series| {
             series.requests.increment();
@@ -150,14 +161,14 @@ impl ClientCosts {
         });
     }
 
-    /// It was answered with so many bytes, or is over without them.
+    /// Records the outcome of a GET: the number of bytes received, or the error.
     pub fn ended(&self, client_id: &str, topic: &str, outcome: Result<u64, &StoreError>, took: Duration) {
         self.count(client_id, topic, outcome.err().map(kind_of), |series| {
             series.latency.record_time(took);
             match outcome {
                 Ok(bytes) => {
                     series.bytes.add(bytes);
-                    #[expect(clippy::cast_precision_loss, reason = "bytes of one part")]
+                    #[expect(clippy::cast_precision_loss, reason = "the size of one part is far below 2^53")]
                     series.dollars.add(billionths(bytes as f64 / GIB * self.prices.read_gib));
                 }
                 Err(error) => series.errors[kind_of(error)].increment(),
@@ -169,7 +180,8 @@ impl ClientCosts {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `kind`: an error of that kind is counted.
+    /// Updates the series of a pair, and creates them first if necessary. If `kind` is set, the error counter of that
+    /// type is created too.
     fn count(&self, client_id: &str, topic: &str, kind: Option<&'static str>, count: impl Fn(&Series)) {
         let pair: Pair = (client_id.into(), topic.into());
         if self.known().count(&pair, kind, &count) {
@@ -178,15 +190,15 @@ impl ClientCosts {
         let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         self.make_series(&pair, kind);
         let is_counted = self.known().count(&pair, kind, &count);
-        assert!(is_counted, "series end only where others are made");
+        assert!(is_counted, "series are evicted only under the creation lock");
     }
 
-    /// Makes what is missing. Somebody else may have made it just before.
+    /// Creates the series that are missing. Another thread may have created them in the meantime.
     fn make_series(&self, pair: &Pair, kind: Option<&'static str>) {
         let labels: [&str; 2] = [&pair.0, &pair.1];
         if !self.known().pairs.contains_key(pair) {
             let oldest = self.known().make_room(self.pairs_max);
-            // Without the lock of those who count.
+            // The counting lock has been released at this point.
             if let Some((pair, series)) = oldest {
                 self.end(&pair, series);
             }
@@ -207,10 +219,10 @@ impl ClientCosts {
         }
     }
 
-    /// Takes the series of a pair off the page; their totals go to the rest.
+    /// Removes the series of a pair and adds their totals to `__other__`.
     fn end(&self, (client_id, topic): &Pair, series: Series) {
         let labels: [&str; 2] = [client_id, topic];
-        // Nobody else holds them. Whoever calls himself as the rest is called counts there already.
+        // These are the only handles, so folding fails only for a client named `__other__`, which already counts there.
         let _ = self.families.requests.fold(&labels, series.requests);
         let _ = self.families.bytes.fold(&labels, series.bytes);
         let _ = self.families.dollars.fold(&labels, series.dollars);
@@ -221,7 +233,7 @@ impl ClientCosts {
     }
 }
 
-/// The kinds of errors that KIP-1267 tells apart.
+/// Returns the `error_type` label of KIP-1267.
 fn kind_of(error: &StoreError) -> &'static str {
     match error {
         StoreError::Unknown { is_late: true, .. } => "timeout",
@@ -252,14 +264,14 @@ mod tests {
         text
     }
 
-    /// The sum of a family over all of its series.
+    /// Sums all series of a family.
     fn sum(page: &str, name: &str) -> f64 {
         let series = page.lines().filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{')));
         series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
     }
 
     #[test]
-    fn failed_reads_are_requests_and_errors_and_never_bytes() {
+    fn failed_reads_count_requests_and_errors_but_no_bytes() {
         let (registry, costs) = costs(10);
         let failures = [
             StoreError::Missing,
@@ -282,21 +294,21 @@ mod tests {
             format!("kafka_server_remote_fetch_errors_total{{{labels},error_type=\"storage_error\"}} 1"),
             format!("kafka_server_remote_fetch_cost_usd_total{{{labels}}} 0.090002"),
             format!("kafka_server_remote_fetch_latency_seconds_count{{{labels}}} 5"),
-            // The largest value that is not told apart from 20 ms.
+            // This is the upper bound of the histogram bucket that contains 20 ms.
             format!("kafka_server_remote_fetch_recent_latency_seconds{{{labels},quantile=\"0.99\"}} 0.020095"),
         ] {
-            assert!(page.contains(&line), "{line} is missing in {page}");
+            assert!(page.contains(&line), "{line} is missing from {page}");
         }
     }
 
     #[test]
-    fn the_bound_holds_at_ten_thousand_clients_and_sums_stay_exact() {
+    fn series_limit_holds_for_ten_thousand_clients_and_sums_stay_exact() {
         let (registry, costs) = costs(100);
         for number in 0..10_000 {
             let client = format!("client-{number}");
             costs.sent(&client, "orders");
             costs.ended(&client, "orders", Ok(7), Duration::ZERO);
-            // One that reads again and again stays.
+            // A client that keeps reading is never evicted.
             costs.sent("client-0", "orders");
         }
         let page = page(&registry);
@@ -309,11 +321,11 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_series_counts_while_those_of_others_are_made() {
+    fn existing_series_are_updated_while_new_ones_are_created() {
         let (registry, costs) = costs(10);
         costs.sent("billing", "orders");
         let costs = Arc::new(costs);
-        // As somebody new who waits for a family that a scrape reads.
+        // Holding this lock simulates a new client that waits for a scrape to release a family.
         let changing = costs.changing.lock().unwrap();
         let (done, is_done) = mpsc::channel();
         let counting = costs.clone();
@@ -321,13 +333,13 @@ mod tests {
             counting.ended("billing", "orders", Ok(7), Duration::ZERO);
             done.send(()).unwrap();
         });
-        is_done.recv_timeout(Duration::from_secs(10)).expect("it does not wait");
+        is_done.recv_timeout(Duration::from_secs(10)).expect("counting must not wait for the creation lock");
         drop(changing);
         assert!(page(&registry).contains("fetch_bytes_total{client_id=\"billing\",topic=\"orders\"} 7\n"));
     }
 
     #[test]
-    fn sums_stay_exact_while_several_threads_end_each_others_series() {
+    fn sums_stay_exact_under_concurrent_eviction() {
         let (registry, costs) = costs(3);
         std::thread::scope(|threads| {
             for thread in 0..4 {
@@ -351,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_calls_itself_the_rest_counts_there() {
+    fn client_named_other_is_counted_in_the_overflow_series() {
         let (registry, costs) = costs(1);
         for client in [sakia_metrics::OTHER, "billing", sakia_metrics::OTHER] {
             costs.sent(client, sakia_metrics::OTHER);

@@ -1,13 +1,18 @@
-//! Contents of tiered segments on the disk: what was read of the slow store once is known after a restart too (Kafka's index cache).
+//! An on-disk cache of remote segment manifests that survives restarts, like Kafka's remote index cache.
 //!
-//! Path: a reader lacks the contents of a segment → its file here, or else a GET, which leaves one.
+//! A reader that needs a manifest looks here first. On a miss it downloads the manifest and stores it here.
+//!
 //! ```text
-//! <data folder>/remote-log-index-cache/<topic id>-<partition>-<segment id>     segment id [u8;16] · the object `contents`
+//! path:    <log dir>/remote-log-index-cache/<topic id>-<partition>-<segment id>
+//! content: segment id [u8; 16], then the manifest object
 //! ```
-//! Always: a file is written whole or not at all, and believed only if it names its segment and the object's checksum is right.
-//! All shards share the folder without a lock: a name says of which partition it is, and only the owner of that touches it. Where a broker
-//! comes back with another number of shards, files change their owners as partitions do.
-//! At the bound what was not read for longest goes.
+//!
+//! A file is written atomically, and is used only if its segment ID and checksum are correct. When the cache is full,
+//! the least recently used file is evicted.
+//!
+//! All shards share the directory without a lock: the file name identifies the partition, and only the shard that owns
+//! the partition touches the file. If the broker restarts with a different number of shards, the files move to their
+//! partitions' new owners.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,19 +30,19 @@ use tracing::{debug, warn};
 use super::lru::Recency;
 use super::segment_catalog::LAST_ID;
 
-/// Kafka's name for it.
+/// The directory has the same name as in Kafka.
 const FOLDER: &str = "remote-log-index-cache";
 
-/// Characters of an id.
+/// The length of a base64-encoded UUID.
 const ID_LEN: usize = 22;
 
-/// A file takes whole blocks of the disk, and counts so.
+/// File sizes are rounded up to whole disk blocks of this size when they count against the capacity.
 const BLOCK_BYTES: u64 = 4096;
 
-/// A segment, behind its partition.
+/// A partition and a segment ID. Keys sort by partition first.
 type Name = (PartitionKey, Uuid);
 
-/// The files of one shard.
+/// The cached manifests of one shard's partitions.
 pub(super) struct ContentsFiles {
     folder: PathBuf,
     bytes_max: u64,
@@ -45,21 +50,21 @@ pub(super) struct ContentsFiles {
 }
 
 impl ContentsFiles {
-    /// Those in a data folder; none is known before [`Self::open`].
+    /// Creates an empty cache. [`Self::open`] loads the files that already exist.
     #[must_use]
     pub fn new(data_folder: &Path, bytes_max: u64) -> Rc<Self> {
         Rc::new(Self { folder: data_folder.join(FOLDER), bytes_max, held: RefCell::default() })
     }
 
-    /// Finds what earlier runs left of partitions that belong to this shard. When that was read nobody knows: it goes before anything that is
-    /// read from now on.
+    /// Loads the existing files of this shard's partitions. Their access times are unknown, so they are evicted before
+    /// any file that is used from now on.
     pub async fn open(self: &Rc<Self>, is_own: impl Fn(&PartitionKey) -> bool) {
         let listed = async {
             fs::create_dir_all(&self.folder).await?;
             fs::list_dir(&self.folder).await
         };
         let entries = listed.await.unwrap_or_else(|why| {
-            warn!(folder = %self.folder.display(), "contents of tiered segments cannot be kept on the disk: {why}");
+            warn!(folder = %self.folder.display(), "failed to open the remote index cache; manifests will not be cached on disk: {why}");
             Vec::new()
         });
         for entry in entries {
@@ -68,14 +73,14 @@ impl ContentsFiles {
             if let Some(name) = name.filter(|_| unfinished.is_none()) {
                 self.held.borrow_mut().insert(name, entry.len);
             } else if name.is_some() {
-                // Its process ended while it was written. What stays is found by the next start.
+                // The process stopped while writing this file. If the removal fails, the next start tries again.
                 let _ = fs::remove_file(&self.folder.join(&entry.name)).await;
             }
         }
         self.shrink();
     }
 
-    /// The contents of a segment, if they are here.
+    /// Returns the manifest of a segment if it is cached and valid.
     pub async fn read(&self, key: PartitionKey, id: Uuid) -> Option<Contents> {
         if !self.held.borrow_mut().touch((key, id)) {
             return None;
@@ -83,17 +88,17 @@ impl ContentsFiles {
         let path = self.path((key, id));
         let found = fs::read_file(&path).await.ok().and_then(|file| decode(id, file));
         if found.is_none() {
-            warn!(file = %path.display(), "contents of a tiered segment are damaged on the disk, and are read from the slow store");
+            warn!(file = %path.display(), "cached remote segment manifest is corrupt; downloading it from tiered storage");
             self.held.borrow_mut().remove((key, id));
         }
         found
     }
 
-    /// Keeps the contents of a segment, as the store has them; they are written in the background.
+    /// Caches the manifest object of a segment. The file is written in the background.
     pub fn keep(self: &Rc<Self>, key: PartitionKey, id: Uuid, object: &[u8]) {
         let name = (key, id);
         let file = [id.as_bytes().as_slice(), object].concat();
-        self.held.borrow_mut().insert(name, u64::try_from(file.len()).expect("usize fits u64"));
+        self.held.borrow_mut().insert(name, u64::try_from(file.len()).expect("usize fits in u64"));
         self.shrink();
         if !self.holds(name) {
             return;
@@ -102,25 +107,25 @@ impl ContentsFiles {
         spawn(Class::Background, async move {
             let path = files.path(name);
             if let Err(why) = fs::replace_file(&path, file).await {
-                debug!(file = %path.display(), "contents of a tiered segment could not be kept: {why}");
+                debug!(file = %path.display(), "failed to cache a remote segment manifest: {why}");
                 files.held.borrow_mut().remove(name);
-                // What was written of it would take room on a full disk, and count for nothing.
+                // A partial file would take space on a full disk without counting against the capacity.
                 let _ = fs::remove_file(&files.folder.join(file_name(name) + NEW_ENDING)).await;
             }
             if !files.holds(name) {
-                // Or its segment has gone meanwhile.
+                // The write failed, or the entry was evicted or removed while the file was being written.
                 files.delete(vec![name]);
             }
         })
         .detach();
     }
 
-    /// A segment was deleted.
+    /// Removes the entry of a segment that was deleted.
     pub fn forget_segment(self: &Rc<Self>, key: PartitionKey, id: Uuid) {
         self.forget((key, id)..=(key, id));
     }
 
-    /// A partition has left this broker.
+    /// Removes all entries of a partition that this broker no longer hosts.
     pub fn forget_partition(self: &Rc<Self>, key: PartitionKey) {
         self.forget((key, Uuid::ZERO)..=(key, LAST_ID));
     }
@@ -138,7 +143,7 @@ impl ContentsFiles {
         self.delete(names);
     }
 
-    /// Deletes files in the background. One that stays is found by the next start.
+    /// Deletes files in the background. A file that cannot be deleted is loaded again at the next start.
     fn delete(self: &Rc<Self>, names: Vec<Name>) {
         if names.is_empty() {
             return;
@@ -163,7 +168,7 @@ impl ContentsFiles {
 
 #[derive(Default)]
 struct Held {
-    /// The bytes of each.
+    /// The size of each file, rounded up to whole blocks.
     files: BTreeMap<Name, u64>,
     recency: Recency<Name>,
     bytes: u64,
@@ -183,7 +188,7 @@ impl Held {
         self.recency.forget(&name);
     }
 
-    /// Whether there is such a file; it is the one that was used last from now on.
+    /// Marks a file as most recently used. Returns `false` if it is not cached.
     fn touch(&mut self, name: Name) -> bool {
         let is_held = self.files.contains_key(&name);
         if is_held {
@@ -192,11 +197,11 @@ impl Held {
         is_held
     }
 
-    /// Takes out what was not used for longest, until the rest is within the bound.
+    /// Removes the least recently used entries until the rest fit in `max_bytes`, and returns their keys.
     fn shrink(&mut self, bytes_max: u64) -> Vec<Name> {
         let mut names = Vec::new();
         while self.bytes > bytes_max {
-            let oldest = *self.recency.oldest_first().next().expect("there are bytes, so there is a file");
+            let oldest = *self.recency.oldest_first().next().expect("a cache with a nonzero size has a file");
             self.remove(oldest);
             names.push(oldest);
         }
@@ -208,17 +213,17 @@ fn file_name((key, id): Name) -> String {
     format!("{key}-{id}")
 }
 
-/// Reads a file's name; `None` if it is none of these.
+/// Parses a file name. Returns `None` if it is not the name of a cache file.
 fn parse(text: &str) -> Option<Name> {
     let (topic_id, rest) = text.split_at_checked(ID_LEN)?;
     let (partition, id) = rest.split_at_checked(rest.len().checked_sub(ID_LEN)?)?;
     let partition = partition.strip_prefix('-')?.strip_suffix('-')?.parse().ok().and_then(PartitionIndex::from_wire)?;
     let name = (PartitionKey { topic_id: Uuid::parse(topic_id)?, partition }, Uuid::parse(id)?);
-    // A number and an id have one spelling.
+    // Only the canonical form of the partition number and the IDs is accepted.
     (file_name(name) == text).then_some(name)
 }
 
-/// Reads a file; `None` if it is damaged or another segment's.
+/// Decodes a file. Returns `None` if it is corrupt or belongs to another segment.
 fn decode(id: Uuid, file: Vec<u8>) -> Option<Contents> {
     let file = Bytes::from(file);
     if !file.starts_with(id.as_bytes()) {
@@ -249,7 +254,7 @@ mod tests {
         Uuid::from_bytes([number; 16])
     }
 
-    /// The object of a segment that begins at `base`.
+    /// Returns the encoded manifest of a segment that starts at `base`.
     fn object(base: i64) -> Bytes {
         let part = Part { next: Offset::new(base + 1), length: 9, crc32c: 5, max_timestamp_ms: 0 };
         let (epochs, producers, aborted) = (Vec::new(), Bytes::new(), Vec::new());
@@ -264,7 +269,7 @@ mod tests {
         machine.disk().names(path("")).unwrap()
     }
 
-    /// One run of a shard that owns partition 0, until nothing goes on in the background.
+    /// Starts a shard that owns partition 0, runs `action`, and waits for the background tasks to finish.
     fn run<F>(world: &World, machine: &Machine, act: impl FnOnce(Rc<ContentsFiles>) -> F + 'static) -> F::Output
     where
         F: Future + 'static,
@@ -281,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_run_finds_what_was_kept_and_believes_nothing_else() {
+    fn entries_survive_restart_and_invalid_files_are_ignored() {
         let world = World::new(1);
         let machine = world.machine("broker");
         let keep = |numbers: &'static [u8]| {
@@ -304,11 +309,11 @@ mod tests {
         });
         assert_eq!([1, 2, 3].map(read), [None, Some(2), None]);
         keep(&[1, 3]);
-        assert_eq!([1, 2, 3].map(read), [Some(1), Some(2), Some(3)], "they were written anew");
+        assert_eq!([1, 2, 3].map(read), [Some(1), Some(2), Some(3)], "the invalid files were replaced");
     }
 
     #[test]
-    fn a_file_that_could_not_be_written_leaves_nothing() {
+    fn failed_write_leaves_no_file() {
         let world = World::new(1);
         let machine = world.machine("broker");
         machine.disk().fail_writes(Failing::next().on(NEW_ENDING));
@@ -322,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_bound_what_was_not_read_for_longest_goes() {
+    fn least_recently_used_file_is_evicted() {
         let world = World::new(1);
         let machine = world.machine("broker");
         run(&world, &machine, |files| async move {
@@ -335,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_is_deleted_and_files_of_other_shards_stay() {
+    fn removed_entries_are_deleted_and_files_of_other_shards_are_kept() {
         let world = World::new(1);
         let machine = world.machine("broker");
         let unfinished = |partition| format!("{}{NEW_ENDING}", file_name((key(partition), id(9))));
@@ -356,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_has_one_spelling() {
+    fn only_canonical_file_names_parse() {
         let name = (key(12), id(200));
         let text = file_name(name);
         assert_eq!(parse(&text), Some(name));

@@ -1,8 +1,8 @@
-//! What was used last, and what not for longest: for whatever has a bound and lets go of the latter.
+//! Tracks the order in which keys were used, for caches that evict the least recently used entry.
 
 use std::collections::BTreeMap;
 
-/// Things by their last use.
+/// A set of keys ordered by their last use. The caller stores the values and decides when to evict.
 pub(super) struct Recency<T> {
     used: BTreeMap<T, u64>,
     by_use: BTreeMap<u64, T>,
@@ -16,7 +16,7 @@ impl<T> Default for Recency<T> {
 }
 
 impl<T: Ord + Clone> Recency<T> {
-    /// From now on this is what was used last.
+    /// Marks `key` as the most recently used, and inserts it if it is new.
     pub fn touch(&mut self, thing: &T) {
         self.clock += 1;
         let known = self.used.get_mut(thing).map(|used| std::mem::replace(used, self.clock));
@@ -28,14 +28,14 @@ impl<T: Ord + Clone> Recency<T> {
         self.by_use.insert(self.clock, same);
     }
 
-    /// It is gone.
+    /// Removes `key` if it is present.
     pub fn forget(&mut self, thing: &T) {
         if let Some(used) = self.used.remove(thing) {
             self.by_use.remove(&used);
         }
     }
 
-    /// All of them, first what was not used for longest.
+    /// Iterates over the keys from the least to the most recently used.
     pub fn oldest_first(&self) -> impl Iterator<Item = &T> {
         self.by_use.values()
     }
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_used_again_is_no_longer_the_oldest() {
+    fn touched_key_becomes_most_recently_used() {
         let mut recency = Recency::default();
         ["one", "two", "three", "one"].iter().for_each(|thing| recency.touch(thing));
         assert!(recency.oldest_first().eq(&["two", "three", "one"]));

@@ -10,7 +10,8 @@ use super::cost_attribution::ClientFamilies;
 use super::task_metrics::TierWork;
 use crate::counters::per_topic;
 
-/// The tiered storage metrics of a broker, shared by its shards. They are registered even if tiered storage is disabled.
+/// The tiered storage metrics of a broker, shared by its shards. They are registered even if tiered storage is
+/// disabled.
 pub struct TieredStorageMetrics {
     pub(super) clients: ClientFamilies,
     pub(super) topics: TierGauges,
@@ -29,94 +30,96 @@ impl TieredStorageMetrics {
     }
 }
 
-/// What leaders know of a topic in the slow store, summed over its partitions here.
+/// The remote size and lag of one partition, as its leader sees them.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct TierFigures {
-    /// Bytes of closed segments that are not copied.
+    /// The size of the closed segments that have not been copied.
     pub lag_bytes: i64,
-    /// Their number.
+    /// The number of closed segments that have not been copied.
     pub lag_segments: i64,
-    /// Bytes that stand there.
+    /// The size of the readable remote segments.
     pub bytes: i64,
-    /// Segments that are known.
+    /// The number of segments in the catalog, in any state.
     pub segments: i64,
-    /// Bytes of segments that are to be deleted there, and are not gone.
+    /// The size of the remote segments that are due for deletion.
     pub delete_lag_bytes: i64,
-    /// Their number.
+    /// The number of remote segments that are due for deletion.
     pub delete_lag_segments: i64,
-    /// Microseconds that it took to add all this up.
+    /// The time that it took to compute these values.
     pub micros: i64,
 }
 
-/// The series of one topic. They are kept, since beyond the bound of a family its name may lead to others later.
+/// The series of one topic. The handles are kept because a family at its series limit may later map the same topic to a
+/// different series.
 struct TopicGauges {
     gauges: [Gauge; 7],
-    /// Those that have figures.
+    /// The number of partitions that contribute to the gauges.
     partitions: usize,
 }
 
-/// These figures on the page. A topic has series while one of its partitions has figures.
+/// Sums [`RemoteLogStats`] by topic. A topic has series while this broker leads one of its tiered partitions.
 pub(super) struct TierGauges {
     families: [Gauges; 7],
     topics: Mutex<BTreeMap<String, TopicGauges>>,
-    /// Over all topics.
+    /// The remote size of all topics.
     bytes: AtomicI64,
 }
 
 impl TierGauges {
-    /// Registers them.
+    /// Registers the families.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let gauge = |name, help, kafka| registry.gauges(per_topic(name, help).kafka(kafka));
         let time = per_topic(
             "kafka_server_brokertopicmetrics_remotelogsizecomputationtime",
-            "Milliseconds that it took to add up what partitions led here have in the slow store, and lack there.",
+            "Milliseconds spent computing the remote size and lag of the partitions that this broker leads.",
         );
         let time = time.kafka("kafka.server:type=BrokerTopicMetrics,name=RemoteLogSizeComputationTime,topic=*");
         let families = [
             gauge(
                 "kafka_server_brokertopicmetrics_remotecopylagbytes",
-                "Bytes of closed segments that leaders here are still to copy to the slow store.",
+                "Bytes in closed segments that this broker, as leader, has yet to copy to tiered storage.",
                 "kafka.server:type=BrokerTopicMetrics,name=RemoteCopyLagBytes,topic=*",
             ),
             gauge(
                 "kafka_server_brokertopicmetrics_remotecopylagsegments",
-                "Closed segments that leaders here are still to copy to the slow store.",
+                "Closed segments that this broker, as leader, has yet to copy to tiered storage.",
                 "kafka.server:type=BrokerTopicMetrics,name=RemoteCopyLagSegments,topic=*",
             ),
             gauge(
                 "kafka_server_brokertopicmetrics_remotelogsizebytes",
-                "Bytes in the slow store, of partitions led here.",
+                "Bytes in tiered storage for the partitions that this broker leads.",
                 "kafka.server:type=BrokerTopicMetrics,name=RemoteLogSizeBytes,topic=*",
             ),
             gauge(
                 "kafka_server_brokertopicmetrics_remotelogmetadatacount",
-                "Segments that are known in the slow store, of partitions led here.",
+                "Remote segments in the metadata of the partitions that this broker leads.",
                 "kafka.server:type=BrokerTopicMetrics,name=RemoteLogMetadataCount,topic=*",
             ),
             gauge(
                 "kafka_server_brokertopicmetrics_remotedeletelagbytes",
-                "Bytes of segments that leaders here are to delete from the slow store, and that are not gone.",
+                "Bytes in remote segments that this broker, as leader, has yet to delete.",
                 "kafka.server:type=BrokerTopicMetrics,name=RemoteDeleteLagBytes,topic=*",
             ),
             gauge(
                 "kafka_server_brokertopicmetrics_remotedeletelagsegments",
-                "Segments that leaders here are to delete from the slow store, and that are not gone.",
+                "Remote segments that this broker, as leader, has yet to delete.",
                 "kafka.server:type=BrokerTopicMetrics,name=RemoteDeleteLagSegments,topic=*",
             ),
-            // Recorded in microseconds.
+            // The value is recorded in microseconds and exposed in milliseconds.
             registry.gauges(time.unit(Unit::Thousandth)),
         ];
         Self { families, topics: Mutex::default(), bytes: AtomicI64::default() }
     }
 
-    /// Bytes in the slow store, of all partitions led here.
+    /// Returns the remote size of all partitions that this broker leads.
     #[must_use]
     pub fn bytes(&self) -> i64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// A partition's part of its topic's figures has changed. `None`: it is not tiered, or not led here.
+    /// Replaces one partition's contribution to its topic's gauges. `None` means that the partition is not tiered or
+    /// that this broker does not lead it.
     pub fn change(&self, topic: &str, from: Option<TierFigures>, to: Option<TierFigures>) {
         if from == to {
             return;
@@ -167,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_has_series_only_while_a_tiered_partition_of_it_is_led_here() {
+    fn topic_has_series_only_while_a_tiered_partition_is_led() {
         let registry = Registry::new();
         let gauges = TierGauges::new(&registry);
         let empty = Some(TierFigures::default());
@@ -180,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_of_partitions_add_up_to_those_of_their_topic() {
+    fn partition_stats_sum_to_topic_gauges() {
         let registry = Registry::new();
         let gauges = TierGauges::new(&registry);
         let of = |bytes| Some(TierFigures { bytes, segments: 1, ..TierFigures::default() });

@@ -2,13 +2,13 @@
 //!
 //! Each shard runs one [`TieredStorage`] service. Partitions reach it only through `partition::RemoteReader`.
 //!
-//! - **Upload.** The leader's `copier` uploads a closed segment as several part objects and one index object
-//!   (`Contents`), and publishes events to the `metadata_topic`. Every replica applies the events to its
+//! - **Upload.** The leader's `copier` uploads a closed segment as several part objects and one manifest object,
+//!   and publishes events to the `metadata_topic`. Every replica applies the events to its
 //!   `segment_catalog`, and may then delete its local segment.
 //! - **Deletion.** The leader's `expiration` deletes remote segments by retention, and `orphan_cleanup` deletes objects
 //!   that no metadata refers to.
 //! - **Reads.** The `reader` finds the segment in the catalog and gets its parts from the `read_cache`, which downloads
-//!   them on a miss. The `index_cache` keeps segment indexes on disk across restarts.
+//!   them on a miss. The `index_cache` keeps segment manifests on disk across restarts.
 //!
 //! Invariant: a record is deleted from the local log only after every replica can find it in tiered storage.
 //! See docs/design/tiered-storage.md.

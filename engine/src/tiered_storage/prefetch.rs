@@ -27,7 +27,7 @@ pub(super) fn prefetch(reader: &SegmentReader<'_>, current: PartPlace<'_>, mut n
         parts_ahead + numbers.len()
     };
     let mut parts_ahead = prefetch_segment(current.tiered, current.contents, current.number + 1, 0);
-    // A segment's parts cannot be requested without its index, so indexes are prefetched twice as far ahead.
+    // A segment's parts cannot be requested without its manifest, so manifests are prefetched twice as far ahead.
     while parts_ahead < 2 * PREFETCH_PARTS && next_offset < state.log().local_start() {
         let Some((remote, end)) = state.segment_at(next_offset) else { return };
         parts_ahead = match cache.begin_contents(current.key, &remote, attribution) {
@@ -38,7 +38,7 @@ pub(super) fn prefetch(reader: &SegmentReader<'_>, current: PartPlace<'_>, mut n
     }
 }
 
-/// Whether the preceding part is cached or, for the first part of a segment, the index of the preceding segment.
+/// Whether the preceding part is cached or, for the first part of a segment, the preceding manifest.
 fn is_sequential(reader: &SegmentReader<'_>, PartPlace { tiered, number, .. }: PartPlace<'_>) -> bool {
     if number > 0 {
         return reader.cache.holds_part(tiered, number - 1);

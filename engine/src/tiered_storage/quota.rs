@@ -1,7 +1,7 @@
-//! A rate of bytes that all shards of a broker keep together (KIP-956). Pure.
+//! A byte rate quota that all shards of a broker share (KIP-956). This module performs no I/O.
 //!
-//! Kafka's rule: while the average over the window is within the quota, one more piece may go, whatever its size; then nothing, until
-//! it is within again.
+//! As in Kafka, a transfer of any size may start while the average rate over the window is within the quota. Further
+//! transfers then wait until the average is within the quota again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,35 +10,35 @@ use sakia_config::QuotaSettings;
 
 const SECOND_NS: u128 = 1_000_000_000;
 
-/// What was used of a quota.
+/// The usage of one quota.
 #[derive(Debug)]
 pub(super) struct Quota {
     settings: QuotaSettings,
-    /// Until when the quota is used up, in nanoseconds of the monotonic clock.
+    /// The time until which the quota is exhausted, in nanoseconds of the monotonic clock.
     used_until: AtomicU64,
 }
 
 impl Quota {
-    /// Nothing was used.
+    /// Creates a quota with no usage.
     #[must_use]
     pub fn new(settings: QuotaSettings) -> Self {
         Self { settings, used_until: AtomicU64::new(0) }
     }
 
-    /// How long nothing may go; zero: something may.
+    /// Returns how long the next transfer must wait. Zero means that it may start now.
     #[must_use]
     pub fn wait(&self, now: Duration) -> Duration {
         Duration::from_nanos(self.used_until.load(Ordering::Relaxed)).saturating_sub(now)
     }
 
-    /// Counts bytes that go.
+    /// Records a transfer of `bytes`.
     pub fn add(&self, bytes: usize, now: Duration) {
-        let bytes = u128::try_from(bytes).expect("usize fits u128");
+        let bytes = u128::try_from(bytes).expect("usize fits in u128");
         let cost = u64::try_from(bytes * SECOND_NS / u128::from(self.settings.bytes_per_second)).unwrap_or(u64::MAX);
         let window_began = now.saturating_sub(self.settings.window);
         let window_began = u64::try_from(window_began.as_nanos()).unwrap_or(u64::MAX);
         let next = |used_until: u64| Some(used_until.max(window_began).saturating_add(cost));
-        // It always has a next value.
+        // The update cannot fail, because the closure always returns `Some`.
         let _ = self.used_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
     }
 }
@@ -50,19 +50,19 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn pieces_go_while_the_average_is_within_the_quota() {
+    fn transfers_proceed_while_average_is_within_quota() {
         let quota = Quota::new(QuotaSettings { bytes_per_second: 1000, window: 2 * SECOND });
         let now = 10 * SECOND;
         assert_eq!(quota.wait(now), Duration::ZERO);
         quota.add(2000, now);
-        assert_eq!(quota.wait(now), Duration::ZERO, "so much was not used in the last two seconds");
+        assert_eq!(quota.wait(now), Duration::ZERO, "the unused quota of the last two seconds covers the transfer");
         quota.add(3000, now);
-        assert_eq!(quota.wait(now), 3 * SECOND, "a piece goes whole, and is paid for");
+        assert_eq!(quota.wait(now), 3 * SECOND, "an oversized transfer delays the next one");
         assert_eq!(quota.wait(now + 3 * SECOND), Duration::ZERO);
     }
 
     #[test]
-    fn over_a_long_time_no_more_goes_than_the_quota() {
+    fn long_term_rate_does_not_exceed_quota() {
         let quota = Quota::new(QuotaSettings { bytes_per_second: 1000, window: SECOND });
         let (mut now, mut sent) = (100 * SECOND, 0);
         while now < 200 * SECOND {
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_quota_is_none() {
+    fn maximum_quota_never_throttles() {
         let quota = Quota::new(QuotaSettings { bytes_per_second: i64::MAX.unsigned_abs(), window: SECOND });
         (0..100).for_each(|_| quota.add(1 << 30, SECOND));
         assert_eq!(quota.wait(SECOND), Duration::ZERO);

@@ -1,10 +1,14 @@
-//! Pieces of tiered segments in memory, for whoever reads them.
+//! A shard's in-memory cache of remote segment parts and manifests.
 //!
-//! Path: a read asks for a piece → it is here, or its GET begins and the asker comes again when it has arrived. Nobody waits for the store
-//! here: a fetch that runs out of time finds the piece at the next one, and it is read and paid for once. Contents are looked for on the
-//! disk first (`files`). Where room or quota is lacking pieces wait in line, and nothing is read ahead.
-//! Invariant: a piece is given only if its checksum is what was written, and taken for lost only if the store says so, or gives something else
-//! twice. What is held has a bound; the piece not asked for longest goes first.
+//! A lookup never waits for the object store. On a miss it starts a download and calls back when that completes, so a
+//! fetch that times out finds the object on its next attempt and the object is paid for only once. Manifests are looked
+//! up in the on-disk `index_cache` first. If cache space or quota is exhausted, downloads wait in a queue and nothing
+//! is prefetched.
+//!
+//! Invariants:
+//! - An object is returned only if its checksum is correct.
+//! - An object counts as lost only if the store reports it missing or returns corrupt bytes twice.
+//! - The cache size is bounded, and the least recently used object is evicted first.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -41,72 +45,75 @@ const TIER_BEGUN_KEPT: Duration = Duration::from_secs(2);
 /// requests its object again after it times out.
 const TIER_STALLED_MAX: usize = 1024;
 
-/// How long a piece that the store does not have, or does not give, is not asked for again.
+/// How long a missing object or a denied request is remembered before the download is tried again.
 const FAILED_KEPT: Duration = Duration::from_secs(10);
 
-/// What remembering that counts for the bound.
+/// The nominal size of such a negative entry.
 const FAILED_BYTES: usize = 128;
 
-/// Parts leave one in so many bytes of the room to contents: without those nobody could finish the parts that fill it.
+/// One byte in this many is reserved for manifests. Without its manifest, no reader could finish a cached part and free
+/// its space.
 const LEFT_TO_CONTENTS: usize = 64;
 
-/// Between looks for room and quota while readers wait for them: both also come by time alone.
+/// How often the download queue is polled. Cache space and quota become available through the passage of time too.
 const STALLED_LOOK: Duration = Duration::from_millis(10);
 
-/// What there is of a piece.
+/// The result of a cache lookup.
 #[derive(Clone, Debug)]
 pub(super) enum Got<T> {
-    /// It is here.
+    /// The object is in memory.
     Here(T),
-    /// It is on its way, or waits for room, for the quota, or for a store that refuses to give it: ask again when something has arrived.
+    /// The download is in flight, is waiting for cache space or quota, or was denied. Retry when the callback is
+    /// invoked.
     Awaited,
-    /// The store does not have it, or something else in its place.
+    /// The object is missing or corrupt in the store.
     Lost,
 }
 
-/// A piece of a segment: its contents, or one of its parts.
+/// Identifies an object within a segment: the manifest, or a part by its number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Piece {
     Contents,
     Part(usize),
 }
 
+/// A segment ID and one of the segment's objects.
 type Name = (Uuid, Piece);
 
-/// Has the readers of a partition ask again.
+/// A callback that makes a partition's delayed fetches retry.
 type Wake = Box<dyn FnOnce()>;
 
 enum What {
-    /// It is on its way; whoever waits for it is told.
+    /// The download is in flight. The callback is invoked when it completes.
     Reading(Option<Wake>),
     Contents(Rc<Contents>),
     Part(Bytes),
-    /// The store had no such thing at this time.
+    /// The object was missing or corrupt at the given time.
     Lost(Duration),
-    /// It had no right to be read at this time, which says nothing of what is there.
+    /// The store denied access at the given time. The object may still exist.
     Refused(Duration),
 }
 
 struct Slot {
     what: What,
-    /// Bytes that count for the bound.
+    /// The size that counts against the capacity.
     length: usize,
-    /// Until when somebody counts on it: what is thrown away before he has all of it is paid for twice.
+    /// The entry is not evicted before this time, because a reader still needs it and would pay for a second download.
     kept_until: Duration,
 }
 
 impl Slot {
-    /// Whether it may give its room to another piece.
+    /// Whether the entry may be evicted at time `at`.
     fn is_idle(&self, at: Duration) -> bool {
         !matches!(self.what, What::Reading(_)) && self.kept_until <= at
     }
 }
 
-/// A piece that somebody waits for, and that could not begin to be read.
+/// A download that a reader is waiting for and that has not been admitted yet.
 struct Stalled {
     order: Order,
     wake: Wake,
-    /// When it was asked for last.
+    /// When a reader last requested the object.
     asked_at: Duration,
 }
 
@@ -115,13 +122,14 @@ struct Held {
     slots: BTreeMap<Name, Slot>,
     recency: Recency<Name>,
     bytes: usize,
-    /// Those of them that are on their way.
+    /// The part of `bytes` that is reserved for downloads in flight.
     reading: usize,
-    /// In the order in which they were first asked for. While there is one, `serve_line` runs; nobody else takes them out.
+    /// Downloads in the order of their first request. `run_queue` runs while this is not empty, and is the only code
+    /// that removes entries.
     stalled: VecDeque<Stalled>,
 }
 
-/// The slow store as the readers of one shard see it.
+/// Downloads and caches remote objects for the readers of one shard.
 pub(super) struct TierReads {
     store: Rc<dyn ObjectStore>,
     space: OnceCell<TierSpace>,
@@ -133,20 +141,17 @@ pub(super) struct TierReads {
     metrics: Arc<TierWork>,
 }
 
-/// A part of a segment.
+/// Locates one part of a remote segment.
 #[derive(Clone, Copy)]
 pub(super) struct PartPlace<'a> {
-    /// Whose segment it is.
     pub key: &'a PartitionKey,
-    /// The segment.
     pub tiered: &'a Tiered,
-    /// Its contents.
     pub contents: &'a Contents,
-    /// Number of the part.
+    /// The index of the part in the manifest.
     pub number: usize,
 }
 
-/// A piece to be read.
+/// Describes an object to download.
 struct Order {
     key: PartitionKey,
     name: Name,
@@ -156,19 +161,18 @@ struct Order {
     payer: Payer,
 }
 
-/// For whom the store is read.
+/// The client and topic to which a download is attributed.
 #[derive(Clone)]
 pub(super) struct Payer {
-    /// Name of a client, or of the broker itself, as a label has it. `None`: they are not told apart.
+    /// The client ID as a metric label value, or `None` if per-client cost attribution is disabled.
     pub client_id: Option<Arc<str>>,
-    /// Name of the topic.
     pub topic: Arc<str>,
-    /// What is counted of it.
+    /// The topic's remote fetch counters.
     pub counters: TierReadCounters,
 }
 
 impl TierReads {
-    /// Nothing is held yet.
+    /// Creates an empty cache with a capacity of `max_bytes`.
     #[must_use]
     pub fn new(
         store: Rc<dyn ObjectStore>,
@@ -190,25 +194,25 @@ impl TierReads {
         })
     }
 
-    /// The cluster is known, and with it the names of its segments.
+    /// Sets the layout of object keys, which depends on the cluster ID.
     pub fn begin(&self, space: TierSpace) {
-        // The same again changes nothing.
+        // The cluster ID never changes, so a second call can be ignored.
         let _ = self.space.set(space);
     }
 
-    /// Whether clients are told apart.
+    /// Whether per-client cost attribution is enabled.
     #[must_use]
     pub fn tells_clients_apart(&self) -> bool {
         self.costs.is_some()
     }
 
-    /// Names in the store.
+    /// Returns the layout of object keys.
     #[must_use]
     pub fn space(&self) -> &TierSpace {
-        self.space.get().expect("segments are known only once the cluster is")
+        self.space.get().expect("the cluster ID is known before any segment is")
     }
 
-    /// Which parts a segment has.
+    /// Looks up the manifest of a segment. On a miss, `on_complete` is called when the caller should retry.
     pub fn contents(
         self: &Rc<Self>,
         key: &PartitionKey,
@@ -228,7 +232,10 @@ impl TierReads {
         Got::Awaited
     }
 
-    /// The bytes of one part. It stays for the next fetch, unless its reader is [done with it](Self::leave_part).
+    /// Looks up a part. On a miss, `on_complete` is called when the caller should retry.
+    ///
+    /// A hit protects the part from eviction for the reader's next fetch, unless the reader [releases
+    /// it](Self::release_part).
     pub fn part(self: &Rc<Self>, place: PartPlace<'_>, payer: &Payer, arrived: impl FnOnce() + 'static) -> Got<Bytes> {
         let name = (place.tiered.segment.id, Piece::Part(place.number));
         match self.held.borrow_mut().find(name) {
@@ -242,14 +249,14 @@ impl TierReads {
         Got::Awaited
     }
 
-    /// A reader has all that he wants of a part: it stays only while nothing else needs its room.
+    /// Allows a part to be evicted, because its reader has finished with it.
     pub fn leave_part(&self, segment: Uuid, number: usize) {
         if let Some(slot) = self.held.borrow_mut().slots.get_mut(&(segment, Piece::Part(number))) {
             slot.kept_until = Duration::ZERO;
         }
     }
 
-    /// Which parts a segment has, if that is in memory; else it begins to be read, and nobody is told when it has arrived.
+    /// Returns the manifest of a segment if it is cached. Otherwise starts to download it, without a callback.
     pub fn begin_contents(self: &Rc<Self>, key: &PartitionKey, tiered: &Tiered, payer: &Payer) -> Option<Rc<Contents>> {
         if !self.holds_contents(tiered) {
             self.order(self.contents_order(key, tiered, payer), None);
@@ -260,20 +267,20 @@ impl TierReads {
         }
     }
 
-    /// Begins to read a part that is not in memory; nobody is told when it has arrived.
+    /// Starts to download a part that is not cached, without a callback.
     pub fn begin_part(self: &Rc<Self>, place: PartPlace<'_>, payer: &Payer) {
         if !self.holds_part(place.tiered, place.number) {
             self.order(self.part_order(place, payer), None);
         }
     }
 
-    /// Whether a part is in memory, or on its way.
+    /// Whether a part is cached or is being downloaded.
     #[must_use]
     pub fn holds_part(&self, tiered: &Tiered, number: usize) -> bool {
         self.held.borrow().slots.contains_key(&(tiered.segment.id, Piece::Part(number)))
     }
 
-    /// The same for the contents of a segment.
+    /// Whether the manifest of a segment is cached or is being downloaded.
     #[must_use]
     pub fn holds_contents(&self, tiered: &Tiered) -> bool {
         self.held.borrow().slots.contains_key(&(tiered.segment.id, Piece::Contents))
@@ -282,18 +289,19 @@ impl TierReads {
     fn contents_order(&self, key: &PartitionKey, tiered: &Tiered, payer: &Payer) -> Order {
         let name = (tiered.segment.id, Piece::Contents);
         let object = self.space().contents(key, &tiered.segment);
-        let length = usize::try_from(tiered.contents_length).expect("32 bits fit");
+        let length = usize::try_from(tiered.contents_length).expect("u32 fits in usize");
         Order { key: *key, name, object, length, crc32c: None, payer: payer.clone() }
     }
 
     fn part_order(&self, PartPlace { key, tiered, contents, number }: PartPlace<'_>, payer: &Payer) -> Order {
         let (name, part) = ((tiered.segment.id, Piece::Part(number)), contents.parts[number]);
         let object = self.space().part(key, &tiered.segment, number);
-        let length = usize::try_from(part.length).expect("32 bits fit");
+        let length = usize::try_from(part.length).expect("u32 fits in usize");
         Order { key: *key, name, object, length, crc32c: Some(part.crc32c), payer: payer.clone() }
     }
 
-    /// Reads a piece now, or in its turn if somebody waits for it. No part overtakes those in line.
+    /// Starts a download, or queues it if it cannot start and a reader is waiting. A part never overtakes queued
+    /// downloads.
     fn order(self: &Rc<Self>, order: Order, wake: Option<Wake>) {
         let (at, is_part) = (now().as_duration(), order.name.1 != Piece::Contents);
         let wait = self.quota.wait(at);
@@ -308,7 +316,7 @@ impl TierReads {
         }
     }
 
-    /// Takes room for a piece, and for records their share of the quota; `false` if one of them is lacking.
+    /// Reserves cache space for a download and, for a part, charges the quota. Returns `false` if either is exhausted.
     fn admit(&self, order: &Order) -> bool {
         let (at, mut held) = (now().as_duration(), self.held.borrow_mut());
         if order.name.1 == Piece::Contents {
@@ -332,7 +340,8 @@ impl TierReads {
         .detach();
     }
 
-    /// Puts a piece in line; one that is there keeps its place. One waker for each is enough, as in [`waits`].
+    /// Queues a download. An object that is already queued keeps its place and gets the new callback, as in
+    /// [`register_waker`].
     fn stall(self: &Rc<Self>, stalled: Stalled) {
         let line = &mut self.held.borrow_mut().stalled;
         if line.is_empty() {
@@ -345,13 +354,13 @@ impl TierReads {
         }
     }
 
-    /// Reads the pieces in line as room and quota come, until none is left.
+    /// Starts queued downloads as cache space and quota become available, until the queue is empty.
     async fn serve_line(self: Rc<Self>) {
         loop {
             let Some(first) = self.held.borrow_mut().stalled.pop_front() else { return };
             let may_be_gone = now().as_duration() > first.asked_at + TIER_UNREAD_KEPT;
             if may_be_gone || self.held.borrow().slots.contains_key(&first.order.name) {
-                // Nobody pays for a reader who has left; one who is there asks again.
+                // Do not download for a reader that may have left. A reader that is still waiting repeats its lookup.
                 (first.wake)();
             } else if self.admit(&first.order) {
                 self.start(first.order, Some(first.wake));
@@ -362,16 +371,18 @@ impl TierReads {
         }
     }
 
-    /// How many pieces wait to be read, and which part of the room is not taken by those that are on their way.
+    /// Returns the number of queued downloads, and the fraction of the capacity that downloads in flight have not
+    /// reserved.
     #[must_use]
     pub fn load(&self) -> (usize, f64) {
         let held = self.held.borrow();
-        #[expect(clippy::cast_precision_loss, reason = "a share of bytes in memory")]
+        #[expect(clippy::cast_precision_loss, reason = "a ratio of sizes in memory does not need byte precision")]
         let taken = held.reading as f64 / self.bytes_max as f64;
         (held.stalled.len(), 1.0 - taken)
     }
 
-    /// `None`: the store could not be asked; whoever wants the piece begins again.
+    /// Loads an object from the index cache or the store. Returns `None` if the store is unreachable, in which case the
+    /// next lookup starts a new download.
     async fn read(&self, order: &Order) -> Option<What> {
         let (id, piece) = order.name;
         if piece == Piece::Contents
@@ -382,21 +393,21 @@ impl TierReads {
         match patiently(async || self.get(order).await).await {
             Ok(what) => Some(what),
             Err(error @ (StoreError::Retry { .. } | StoreError::Unknown { .. } | StoreError::Conflict)) => {
-                warn!(object = %order.object, "the slow store does not answer: {error}");
+                warn!(object = %order.object, "tiered storage is unavailable: {error}");
                 None
             }
             Err(error @ StoreError::Refused { .. }) => {
-                warn!(object = %order.object, "the slow store does not give records, trying again in a while: {error}");
+                warn!(object = %order.object, "tiered storage denied a read; will retry: {error}");
                 Some(What::Refused(now().as_duration()))
             }
             Err(error) => {
-                warn!(topic = %order.payer.topic, partition = %order.key.partition, object = %order.object, "records in the slow store cannot be read: {error}");
+                warn!(topic = %order.payer.topic, partition = %order.key.partition, object = %order.object, "remote segment object is missing or corrupt: {error}");
                 Some(What::Lost(now().as_duration()))
             }
         }
     }
 
-    /// One attempt, counted as the store bills it. What came otherwise than it was written counts as an error.
+    /// Sends one GET and records it in the metrics as the store bills it. A corrupt response counts as an error.
     async fn get(&self, order: &Order) -> Result<What, StoreError> {
         let Payer { client_id, topic, counters } = &order.payer;
         let client = self.costs.as_ref().zip(client_id.as_ref());
@@ -405,12 +416,12 @@ impl TierReads {
             costs.sent(client_id, topic);
         }
         let sent_at = now();
-        let length = u64::try_from(order.length).expect("usize fits u64");
+        let length = u64::try_from(order.length).expect("usize fits in u64");
         let answer = self.store.get(&order.object, 0..length).await;
         let took = now() - sent_at;
         let read = match answer {
             Ok(bytes) => self.check(order, bytes).await,
-            // Its length was told when it was written: an answer that says otherwise may be as wrong as one with other bytes.
+            // The length was recorded at upload, so a response that contradicts it is treated like corrupt bytes.
             Err(error @ StoreError::OutOfRange { .. }) => Err(StoreError::BadReply { why: error.to_string() }),
             Err(error) => Err(error),
         };
@@ -426,9 +437,9 @@ impl TierReads {
         read
     }
 
-    /// The piece, if these bytes are what was written.
+    /// Verifies the checksum of a downloaded object and turns it into a cache entry.
     async fn check(&self, order: &Order, bytes: Bytes) -> Result<What, StoreError> {
-        let damaged = || StoreError::BadReply { why: "the object is damaged".to_owned() };
+        let damaged = || StoreError::BadReply { why: "the object is corrupt".to_owned() };
         let Some(crc32c) = order.crc32c else {
             let contents = Contents::decode(&bytes).ok_or_else(damaged)?;
             self.files.keep(order.key, order.name.0, &bytes);
@@ -440,7 +451,8 @@ impl TierReads {
     }
 }
 
-/// One of those who wait is enough: all of them read the same partition, and are woken together.
+/// Replaces the callback of a download in flight. One is enough, because all of its readers wait on the same partition
+/// and are woken together.
 fn waits<T>(waiting: &mut Option<Wake>, arrived: impl FnOnce() + 'static) -> Got<T> {
     *waiting = Some(Box::new(arrived));
     Got::Awaited
@@ -462,8 +474,9 @@ impl Held {
         Some(&mut slot.what)
     }
 
-    /// Makes room for a piece that is to be read; `false`, and nothing goes, if others count on too much of it. One that is larger than all of
-    /// the room has it alone.
+    /// Evicts entries until a download of `length` bytes fits, and reserves the space. Returns `false`, without
+    /// evicting anything, if too many entries are protected. An object that exceeds the capacity is admitted into an
+    /// empty cache.
     fn make_room(&mut self, name: Name, length: usize, bytes_max: usize) -> bool {
         let at = now().as_duration();
         let (mut staying, mut going) = (self.bytes, Vec::new());
@@ -482,7 +495,7 @@ impl Held {
         true
     }
 
-    /// The piece has come, or not. Gives who else waits for it.
+    /// Stores the outcome of a download. Returns the callback of a reader that started to wait in the meantime.
     fn put(&mut self, order: &Order, what: Option<What>) -> Option<Wake> {
         self.reading -= order.length;
         let waiting = match self.remove(order.name) {

@@ -46,7 +46,7 @@ struct CachedPart {
 /// The result of looking for the part that contains an offset.
 enum PartLookup {
     Cached(CachedPart),
-    /// The part or the segment's index is being downloaded.
+    /// The part or the segment's manifest is being downloaded.
     Pending,
     /// The object is missing or corrupt.
     Lost,

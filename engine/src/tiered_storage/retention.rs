@@ -1,6 +1,7 @@
-//! Which tiered segments are too old, or too much. Pure.
+//! Computes the log start offset that retention requires for a tiered partition. This module performs no I/O.
 //!
-//! Kafka's rules over both tiers: whole segments go, oldest first, by log start, age and size; what was not copied yet counts for the size.
+//! Kafka's rules apply to the local and remote log together. Whole segments are deleted, oldest first, by log start
+//! offset, age and size. Bytes that have not been copied yet count towards the size.
 
 use std::rc::Rc;
 
@@ -9,17 +10,19 @@ use sakia_protocol::ids::Offset;
 
 use super::segment_catalog::Tiered;
 
-/// The log as it stands.
+/// The state of the log to which retention is applied.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extent {
-    /// Its first offset.
+    /// The current log start offset.
     pub start: Offset,
-    /// Bytes that are not in the store.
+    /// The size of the local records that are not in tiered storage.
     pub uncopied_bytes: u64,
 }
 
-/// Where the log starts once what is over its limits is gone. `segments` are those of its lineage, by offset, each with where the log parts
-/// from it.
+/// Returns the log start offset after deleting the segments that exceed the limits.
+///
+/// `segments` are those of the log's epoch history in offset order, each with the offset up to which it matches the
+/// log.
 #[must_use]
 pub(super) fn start_after(
     segments: &[(Rc<Tiered>, Offset)],
@@ -54,7 +57,7 @@ mod tests {
 
     use super::*;
 
-    /// Three segments of 100 bytes and ten records, one second apart.
+    /// Applies retention to three segments of 100 bytes and ten records each, whose timestamps are one second apart.
     fn start(bytes: Option<u64>, age_ms: Option<u64>, log_start: i64, now_ms: i64) -> i64 {
         let segments: Vec<(Rc<Tiered>, Offset)> = (0..3)
             .map(|number| {
@@ -77,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn at_least_the_bytes_asked_for_stay_over_both_tiers() {
+    fn size_retention_keeps_at_least_the_limit_across_both_tiers() {
         let cases = [(350, 0), (251, 0), (250, 10), (151, 10), (150, 20), (50, 30), (0, 30)];
         for (bytes, expected) in cases {
             assert_eq!(start(Some(bytes), None, 0, 0), expected, "{bytes}");
@@ -85,11 +88,11 @@ mod tests {
     }
 
     #[test]
-    fn old_segments_go_and_the_start_never_goes_back() {
+    fn time_retention_deletes_old_segments_and_log_start_never_decreases() {
         for (now, expected) in [(1500, 0), (1501, 10), (3501, 30)] {
             assert_eq!(start(None, Some(500), 0, now), expected, "{now}");
         }
-        assert_eq!(start(None, None, 25, 0), 25, "deleted records do not end a segment");
+        assert_eq!(start(None, None, 25, 0), 25, "a log start offset within a segment does not delete the segment");
         assert_eq!(start(Some(1000), None, 25, 0), 25);
     }
 }

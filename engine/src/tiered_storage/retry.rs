@@ -1,6 +1,7 @@
-//! How often the slow store is asked for the same thing.
+//! The retry policy for requests to tiered storage.
 //!
-//! Always: a request without an answer is sent again, however long it may take; so is one whose answer is the first that was damaged.
+//! A request that times out is always retried, even if the attempt took longer than the retry deadline. The first
+//! corrupt response is always retried too.
 
 use std::mem;
 use std::time::Duration;
@@ -9,16 +10,17 @@ use sakia_io::{now, random_u64, sleep};
 use sakia_remote::StoreError;
 use sakia_remote::store::retry::{Decision, Retries, RetryPolicy};
 
-/// How long a request is retried.
+/// The time after which a request is no longer retried.
 const TIER_PATIENCE: Duration = Duration::from_secs(30);
 
-/// No attempt uses up more than one in so many parts of the patience.
+/// One attempt is charged at most `RETRY_DEADLINE / MIN_ATTEMPTS`, so that even very slow requests get this many
+/// attempts.
 const ATTEMPTS_MIN: u32 = 3;
 
-/// Asks the slow store until it answers, cannot answer otherwise, or [`TIER_PATIENCE`] is over.
+/// Runs a store request until it succeeds, fails permanently, or has been retried for 30 seconds.
 ///
 /// # Errors
-/// That of the last attempt.
+/// The error of the last attempt.
 pub async fn patiently<T>(mut attempt: impl AsyncFnMut() -> Result<T, StoreError>) -> Result<T, StoreError> {
     let (mut used, mut was_damaged) = (Duration::ZERO, false);
     let mut retries = Retries::new(RetryPolicy { deadline: TIER_PATIENCE, ..RetryPolicy::default() }, used);
@@ -35,7 +37,7 @@ pub async fn patiently<T>(mut attempt: impl AsyncFnMut() -> Result<T, StoreError
                 sleep(wait).await;
                 used += wait;
             }
-            // Callers take an object for lost that ends with this error.
+            // Callers treat the object as lost after this error, so it needs a second attempt to confirm it.
             Decision::GiveUp if is_first_damage => {}
             Decision::GiveUp => return Err(error),
         }
@@ -48,7 +50,8 @@ mod tests {
 
     use super::*;
 
-    /// Attempts until it is given up, where each fails as its number says, after more than all of the patience.
+    /// Counts the attempts for a request whose every attempt outlasts the deadline and then fails with
+    /// `error(attempt)`.
     fn attempts(error: fn(u32) -> StoreError) -> u32 {
         let world = World::new(1);
         let ask = async move {
@@ -65,15 +68,15 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_sent_again_however_long_it_may_take() {
+    fn slow_request_gets_minimum_number_of_attempts() {
         assert_eq!(attempts(|_| StoreError::late(TIER_PATIENCE)), 3);
     }
 
     #[test]
-    fn one_damaged_answer_is_not_the_last_word() {
+    fn first_corrupt_response_is_retried_after_deadline() {
         let error = |number: u32| match number {
             1 | 2 => StoreError::late(TIER_PATIENCE),
-            _ => StoreError::BadReply { why: "damaged".to_owned() },
+            _ => StoreError::BadReply { why: "corrupt".to_owned() },
         };
         assert_eq!(attempts(error), 4);
     }

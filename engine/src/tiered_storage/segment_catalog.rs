@@ -1,9 +1,11 @@
-//! What one partition has in the slow store, as the events of `__remote_log_metadata` say. Pure.
+//! The remote segments of one partition, built from the events in `__remote_log_metadata`. This module performs no I/O.
 //!
-//! Invariant: a segment is read only between the end of its copy and the beginning of its deletion, and only if the partition's leaders
-//! went on from it: after an unclean election the store may hold what no log has any more.
-//! Events are taken in the order of their offsets, each once; what cannot be (an unknown segment, a state that does not follow) changes
-//! nothing, so reading the topic again leads to the same.
+//! Invariants:
+//! - A segment is readable only after its copy has finished and before its deletion has started.
+//! - A segment is read only as far as it matches the log's leader epoch history. After an unclean election, the store
+//!   may have records that no replica has any more.
+//! - Events are applied once, in offset order. An event for an unknown segment or with an invalid state transition
+//!   changes nothing, so replaying the topic gives the same catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,48 +16,48 @@ use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::tier::{SegmentState, TierEvent, TierSegment};
 
-/// A segment that stands in the store.
+/// A segment in tiered storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tiered {
-    /// The segment.
+    /// The segment's ID, offset range, leader epochs and size.
     pub segment: TierSegment,
-    /// Length of the object that says which parts there are.
+    /// The size of the manifest object in bytes, or 0 until the copy has finished.
     pub contents_length: u32,
 }
 
-/// What became of an event.
+/// The effect of applying an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Taken {
-    /// Something is different now.
+    /// The event changed the catalog.
     Changed,
-    /// It was known.
+    /// The event had already been applied.
     Known,
-    /// It does not follow from what is known.
+    /// The event refers to an unknown segment or is an invalid state transition.
     Odd,
 }
 
 struct Known {
     tiered: Rc<Tiered>,
     state: SegmentState,
-    /// When its state was learnt.
+    /// When this broker learned of the current state.
     since: Duration,
 }
 
-/// The segments of one partition.
+/// The remote segments of one partition.
 pub struct TierIndex {
     segments: BTreeMap<Uuid, Known>,
-    /// Those that may be read, by their first offset.
+    /// The readable segments, ordered by base offset.
     finished: BTreeSet<(Offset, Uuid)>,
-    /// Up to where segments that stood were deleted.
+    /// The highest end offset of a segment that was readable and has been deleted.
     deleted_end: Offset,
     seen: Offset,
-    /// Leadership of the metadata topic that wrote the last event below `seen`, if that is known.
+    /// The leader epoch in which the event before `next_offset` was written to the metadata topic, if it is known.
     seen_epoch: Option<LeaderEpoch>,
     is_complete: bool,
 }
 
 impl Default for TierIndex {
-    /// Nothing was read yet.
+    /// Returns a catalog that has consumed no events.
     fn default() -> Self {
         Self {
             segments: BTreeMap::new(),
@@ -68,41 +70,43 @@ impl Default for TierIndex {
     }
 }
 
-/// Above every id.
+/// The largest UUID, for use as a range bound.
 pub(super) const LAST_ID: Uuid = Uuid::from_bytes([0xff; 16]);
 
 impl TierIndex {
-    /// Events of the metadata topic below this offset were taken.
+    /// The offset of the next event to apply from the metadata partition.
     #[must_use]
     pub fn seen(&self) -> Offset {
         self.seen
     }
 
-    /// In which epoch the last of them was written: it tells whether the topic still holds them.
+    /// The leader epoch of the last consumed event, which reveals whether the metadata partition has since been
+    /// truncated.
     #[must_use]
     pub fn seen_epoch(&self) -> Option<LeaderEpoch> {
         self.seen_epoch
     }
 
-    /// Whether every event was taken that there was when the topic was looked at.
+    /// Whether the catalog has caught up with the metadata partition's high watermark at least once.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    /// Segments that are remembered, in whatever state.
+    /// The number of segments in any state.
     #[must_use]
     pub fn len(&self) -> usize {
         self.segments.len()
     }
 
-    /// Whether there is none.
+    /// Whether the catalog has no segments.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.segments.is_empty()
     }
 
-    /// Everything below `next` was read, the last of it written in `epoch`, and the topic ended at `end` then.
+    /// Records that all events below `next` have been consumed, the last of them from leader epoch `epoch`. `end` is
+    /// the high watermark of the metadata partition.
     pub fn read_to(&mut self, next: Offset, epoch: Option<LeaderEpoch>, end: Offset) {
         if next > self.seen {
             (self.seen, self.seen_epoch) = (next, epoch);
@@ -110,18 +114,18 @@ impl TierIndex {
         self.is_complete |= self.seen >= end;
     }
 
-    /// The topic was not looked at for some time.
+    /// Marks the catalog as incomplete, because the metadata topic was not consumed for a while.
     pub fn falls_behind(&mut self) {
         self.is_complete = false;
     }
 
-    /// Takes the event that stands at an offset of the metadata topic, if it was not taken before.
+    /// Applies the event at offset `at` of the metadata partition, unless that offset has already been consumed.
     pub fn take(&mut self, at: Offset, event: &TierEvent, now: Duration) -> Taken {
         if at < self.seen {
             return Taken::Known;
         }
         match event {
-            // Nobody reads it any more, and none of its segments is missing when its objects go.
+            // The partition was deleted. Its segments are no longer read, and must not be reported as missing.
             TierEvent::Deleted { .. } => {
                 self.segments.clear();
                 self.finished.clear();
@@ -164,12 +168,12 @@ impl TierIndex {
         }
     }
 
-    /// Those that may be read, by their first offset.
+    /// Iterates over the readable segments in base offset order.
     pub fn readable(&self) -> impl DoubleEndedIterator<Item = &Rc<Tiered>> {
         self.finished.iter().map(|(_, id)| &self.segments[id].tiered)
     }
 
-    /// Up to where all records of a range, from its start on, stand in segments that may be read.
+    /// Returns the offset up to which readable segments cover `range` without a gap, starting at `range.start`.
     #[must_use]
     pub fn reach(&self, range: Range<Offset>, epochs: &EpochCache) -> Offset {
         let mut end = range.start;
@@ -181,8 +185,10 @@ impl TierIndex {
         end
     }
 
-    /// The segment that holds an offset, or else the next one where those between were deleted; and up to where the log agrees with it. `None`:
-    /// nobody knows of a segment that must be there.
+    /// Returns the segment that contains `offset`, and the offset up to which it matches the log. If the segments at
+    /// `offset` were deleted, it returns the next one.
+    ///
+    /// `None` means that a segment should exist but the catalog has no metadata for it.
     #[must_use]
     pub fn at(&self, offset: Offset, epochs: &EpochCache) -> Option<(Rc<Tiered>, Offset)> {
         let agreed = |place: &(Offset, Uuid)| {
@@ -195,28 +201,31 @@ impl TierIndex {
         before.filter(|(_, end)| *end > offset).or_else(|| next().filter(is_over_deleted))
     }
 
-    /// Up to where the log was copied.
+    /// Returns the offset up to which the log with this epoch history has been copied.
     #[must_use]
     pub fn copied_end(&self, epochs: &EpochCache) -> Option<Offset> {
         self.readable().rev().find_map(|tiered| agreed_end(&tiered.segment, epochs))
     }
 
-    /// Up to where a log that ends at `log_end` was copied, for whoever deletes other copies of it: nothing where that is in doubt.
+    /// Returns the offset below which other copies of the records may be deleted, for a log that ends at `log_end`.
+    /// Returns zero if there is any doubt.
     #[must_use]
     pub fn surely_copied(&self, epochs: &EpochCache, log_end: Offset) -> Offset {
         let copied = if self.is_complete { self.copied_end(epochs) } else { None };
-        // What claims to lie beyond the end of the log is no copy of it.
+        // A segment that extends beyond the log end cannot be a copy of this log.
         copied.filter(|end| *end <= log_end).unwrap_or(Offset::ZERO)
     }
 
-    /// The segment that holds an offset for somebody who does not know the leaderships yet: that of the latest.
+    /// Returns the segment with the latest leader epoch among those that contain `offset`. This serves a replica that
+    /// has no epoch history yet.
     #[must_use]
     pub fn newest_at(&self, offset: Offset) -> Option<Rc<Tiered>> {
         let holds = self.readable().filter(|tiered| (tiered.segment.base..tiered.segment.next).contains(&offset));
         holds.max_by_key(|tiered| tiered.segment.epochs.last().map(|(epoch, _)| *epoch)).cloned()
     }
 
-    /// Copies that were begun, and deletions, of which nothing was heard since `before`: whoever leads ends them.
+    /// Returns the segments that the leader must clean up: copies that started before `before` and never finished, and
+    /// all unfinished deletions.
     pub fn left_over(&self, before: Duration) -> impl Iterator<Item = Rc<Tiered>> {
         let left = self.segments.values().filter(move |known| match known.state {
             SegmentState::CopyStarted => known.since < before,
@@ -226,7 +235,8 @@ impl TierIndex {
         left.map(|known| known.tiered.clone()).collect::<Vec<_>>().into_iter()
     }
 
-    /// Number and bytes of segments that are to go and are not gone: their deletion was told, or they end at `start` or below.
+    /// Returns the number and total size of the segments that are due for deletion, because their deletion has started
+    /// or because they end at or below `start`.
     #[must_use]
     pub fn to_delete(&self, start: Offset) -> (usize, u64) {
         let gone = self.segments.values().filter(|known| match known.state {
@@ -237,38 +247,39 @@ impl TierIndex {
         gone.fold((0, 0), |(count, bytes), known| (count + 1, bytes + u64::from(known.tiered.segment.length)))
     }
 
-    /// Every segment that is known, in whatever state.
+    /// Iterates over the IDs of the segments in any state.
     pub fn ids(&self) -> impl Iterator<Item = Uuid> + '_ {
         self.segments.keys().copied()
     }
 
-    /// Whether segments that stood were deleted up to this offset.
+    /// Whether a segment that ended at or after `end` was readable and has been deleted.
     #[must_use]
     pub fn has_deleted(&self, end: Offset) -> bool {
         end <= self.deleted_end
     }
 
-    /// Whether a segment is known, in whatever state.
+    /// Whether the catalog has the segment, in any state.
     #[must_use]
     pub fn knows(&self, id: Uuid) -> bool {
         self.segments.contains_key(&id)
     }
 
-    /// When the state of a segment was learnt.
+    /// Returns when this broker learned of the segment's current state.
     #[must_use]
     pub fn since(&self, id: Uuid) -> Option<Duration> {
         self.segments.get(&id).map(|known| known.since)
     }
 
-    /// Whether the deletion of a segment was told.
+    /// Whether the deletion of the segment has started.
     #[must_use]
     pub fn is_being_deleted(&self, id: Uuid) -> bool {
         self.segments.get(&id).is_some_and(|known| known.state == SegmentState::DeleteStarted)
     }
 }
 
-/// Up to where a log with these leaderships holds the segment's records, or held them: an epoch and an offset are one record. What the log
-/// does not remember any more is believed. `None`: nothing of it.
+/// Returns the offset up to which a segment matches a log with the given leader epochs, or `None` if no record matches.
+///
+/// A leader epoch and an offset identify a record. Offsets that the epoch cache no longer covers are assumed to match.
 #[must_use]
 pub fn agreed_end(segment: &TierSegment, epochs: &EpochCache) -> Option<Offset> {
     let ends = segment.epochs.iter().skip(1).map(|(_, start)| *start).chain([segment.next]);
@@ -325,30 +336,42 @@ mod tests {
     use SegmentState::{CopyFinished, DeleteFinished, DeleteStarted};
 
     #[test]
-    fn a_segment_is_read_only_while_it_stands() {
+    fn segment_is_readable_only_between_copy_and_deletion() {
         let all = [begun(1, 0, 10, 0), changed(1, CopyFinished), changed(1, DeleteStarted), changed(1, DeleteFinished)];
         let readable: Vec<usize> = (0..=4).map(|taken| fed(&all[..taken]).readable().count()).collect();
         assert_eq!(readable, [0, 0, 1, 0, 0]);
         assert!(fed(&all).is_empty() && fed(&all).is_complete());
         let to_delete = |taken, start| fed(&all[..taken]).to_delete(Offset::new(start));
-        assert_eq!((to_delete(2, 9), to_delete(2, 10)), ((0, 0), (1, 9)), "from when the log starts behind it");
-        assert_eq!((to_delete(3, 0), to_delete(4, 10)), ((1, 9), (0, 0)), "until it is gone");
+        assert_eq!(
+            (to_delete(2, 9), to_delete(2, 10)),
+            ((0, 0), (1, 9)),
+            "a segment is due once the log starts at its end"
+        );
+        assert_eq!(
+            (to_delete(3, 0), to_delete(4, 10)),
+            ((1, 9), (0, 0)),
+            "a segment is due until its deletion finishes"
+        );
     }
 
     #[test]
-    fn events_that_do_not_follow_and_repeated_ones_change_nothing() {
+    fn invalid_and_duplicate_events_change_nothing() {
         let mut index = fed(&[begun(1, 0, 10, 0), changed(1, CopyFinished)]);
         let mut take = |event: TierEvent| index.take(Offset::new(9), &event, Duration::ZERO);
         assert_eq!(take(begun(1, 0, 10, 0)), Taken::Known);
         assert_eq!(take(changed(1, CopyFinished)), Taken::Known);
         assert_eq!(take(changed(1, DeleteFinished)), Taken::Odd);
         assert_eq!(take(changed(2, CopyFinished)), Taken::Odd);
-        assert_eq!(index.take(Offset::new(1), &changed(1, DeleteStarted), Duration::ZERO), Taken::Known, "long seen");
+        assert_eq!(
+            index.take(Offset::new(1), &changed(1, DeleteStarted), Duration::ZERO),
+            Taken::Known,
+            "the offset was already consumed"
+        );
         assert_eq!(index.readable().count(), 1);
     }
 
     #[test]
-    fn the_epoch_of_the_last_event_is_known_until_more_is_read() {
+    fn last_epoch_changes_only_when_position_advances() {
         let mut index = TierIndex::default();
         let mut read = |next, epoch: Option<i32>| {
             index.read_to(Offset::new(next), epoch.map(LeaderEpoch::new), Offset::new(9));
@@ -359,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offset_leads_to_its_segment_or_over_deleted_ones_to_the_next() {
+    fn lookup_finds_containing_segment_or_skips_deleted_ones() {
         let mut index = fed(&[
             begun(1, 0, 10, 0),
             changed(1, CopyFinished),
@@ -369,7 +392,7 @@ mod tests {
             changed(3, CopyFinished),
         ]);
         let lacks = index.at(Offset::new(21), &EpochCache::of(&[(0, 0)]));
-        assert!(lacks.is_none(), "something must be there, and nobody has said that it was deleted");
+        assert!(lacks.is_none(), "a gap without a deletion event is missing metadata");
         for (at, event) in [(10, begun(4, 10, 12, 0)), (11, changed(4, CopyFinished)), (12, changed(4, DeleteStarted))]
         {
             index.take(Offset::new(at), &event, Duration::ZERO);
@@ -381,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn what_later_leaders_did_not_build_on_is_not_read() {
+    fn diverged_segments_are_not_read() {
         let index = fed(&[
             begun(1, 0, 10, 0),
             changed(1, CopyFinished),
@@ -399,23 +422,27 @@ mod tests {
         assert_eq!(index.copied_end(&EpochCache::of(&lineage)), Some(Offset::new(25)));
         assert_eq!(index.newest_at(Offset::new(24)).map(|tiered| tiered.segment.id), Some(id(3)));
         assert_eq!(found(12, &[(0, 0)]), Some((id(2), 30)));
-        assert_eq!(found(12, &[(0, 0), (7, 15)]), Some((id(2), 15)), "as far as the log goes on as it does");
+        assert_eq!(
+            found(12, &[(0, 0), (7, 15)]),
+            Some((id(2), 15)),
+            "the segment is read up to the point of divergence"
+        );
         assert_eq!(found(15, &[(0, 0), (7, 15)]), None);
-        assert_eq!(found(5, &[(3, 12)]), Some((id(1), 10)), "what is not remembered is believed");
+        assert_eq!(found(5, &[(3, 12)]), Some((id(1), 10)), "offsets before the epoch cache are assumed to match");
     }
 
     #[test]
-    fn a_copy_that_reaches_beyond_the_log_lets_nothing_be_deleted() {
+    fn copy_beyond_log_end_allows_no_deletion() {
         let all = [begun(1, 0, 10, 0), changed(1, CopyFinished), begun(2, 10, 30, 0), changed(2, CopyFinished)];
         let mut index = fed(&all);
         let copied = |index: &TierIndex, end| index.surely_copied(&EpochCache::of(&[(0, 0)]), Offset::new(end)).get();
         assert_eq!([31, 30, 29, 10].map(|end| copied(&index, end)), [30, 30, 0, 0]);
         index.falls_behind();
-        assert_eq!(copied(&index, 30), 0, "it may have been deleted since");
+        assert_eq!(copied(&index, 30), 0, "an incomplete catalog may have missed a deletion");
     }
 
     #[test]
-    fn a_copy_that_nobody_ends_is_left_over_after_a_while() {
+    fn abandoned_copy_is_reported_after_grace_period() {
         let mut index = fed(&[begun(1, 0, 10, 0)]);
         index.take(Offset::new(5), &begun(2, 10, 20, 0), Duration::from_secs(100));
         let left = |index: &TierIndex, before| {

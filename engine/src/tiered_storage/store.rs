@@ -1,6 +1,4 @@
-//! The slow store of a process: how its shards reach it, and what they share of it.
-//!
-//! Path: `process` is given one → each owner shard has a client of its own, and what it reads and copies counts together.
+//! The tiered storage resources that all shards of a broker share.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,20 +10,21 @@ use super::cost_attribution::ClientCosts;
 use super::metrics::TieredStorageMetrics;
 use super::quota::Quota;
 
-/// The slow store of a process: each owner shard has a client of its own.
+/// Describes how to reach tiered storage. Each shard opens its own client, and the clients share their request
+/// counters.
 #[derive(Clone)]
 pub struct TierStore {
-    /// Makes a client on the thread that uses it.
+    /// Creates a client on the thread that will use it.
     pub open: Arc<dyn Fn() -> Rc<dyn ObjectStore> + Send + Sync>,
-    /// What all names in it begin with.
+    /// The prefix of all object keys.
     pub prefix: String,
 }
 
-/// The slow store with what the shards of a process share of it.
+/// The store, quotas and metrics from which each shard creates its service.
 #[derive(Clone)]
 pub(crate) struct SharedTier {
     pub(super) store: TierStore,
-    /// Who reads it, where clients are told apart.
+    /// `None` if per-client cost attribution is disabled.
     pub(super) costs: Option<Arc<ClientCosts>>,
     pub(super) copy_quota: Arc<Quota>,
     pub(super) fetch_quota: Arc<Quota>,

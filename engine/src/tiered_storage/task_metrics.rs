@@ -1,34 +1,34 @@
-//! The slow store's work on the metrics page, where Kafka shows its threads for it: how busy copies and reads are, what quotas hold up
-//! (KIP-956), and who waited in vain.
+//! Metrics that correspond to those of Kafka's `RemoteLogManager` and its thread pools: utilization of copies and
+//! reads, quota throttling (KIP-956), and expired lookups.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use sakia_metrics::{Counter, Description, Gauge, Gauges, Histogram, Registry, STORE_MICROS, Unit, Whole};
 
-/// Averages and maxima are those of the last one to two turns.
+/// The length of one sample window. Averages and maxima cover the current and the previous window.
 const TURN: Duration = Duration::from_secs(30);
 
-/// Work of one broker.
+/// The copy and read activity of one broker.
 pub(super) struct TierWork {
-    /// Time of GETs for readers.
+    /// The latency of GETs for remote reads.
     pub read_micros: Histogram,
-    /// Pieces that readers wait for and that are not being read yet, by shard.
+    /// The number of downloads that wait for cache space or quota, by shard.
     pub reads_put_off: Gauges,
-    /// Which part of the room for reads is free, by shard, in millionths.
+    /// The fraction of the read cache that downloads in flight have not reserved, by shard, in millionths.
     pub reads_idle: Gauges,
-    /// Which part of the room for copies is free, by shard, in millionths.
+    /// The fraction of the copy permits that is free, by shard, in millionths.
     pub copies_idle: Gauges,
-    /// What the quota of copies holds up.
+    /// The delays that the copy quota imposes.
     pub copy_throttle: Throttle,
-    /// What the quota of reads holds up.
+    /// The delays that the fetch quota imposes.
     pub read_throttle: Throttle,
-    /// Searches by time that ended without an answer.
+    /// The number of remote timestamp lookups that timed out.
     pub expired_searches: Counter,
 }
 
 impl TierWork {
-    /// Registers it.
+    /// Registers the metrics.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let by_shard = |name, kafka, help| Description::new(name, help).labels(&["shard"]).kafka(kafka);
@@ -38,14 +38,14 @@ impl TierWork {
         let reads = registry.histograms(
             Description::new(
                 "kafka_log_remote_remotelogmanager_remotelogreaderfetchtime_seconds",
-                "Time of GETs sent to the slow store for readers.",
+                "Latency of GETs to tiered storage for remote reads.",
             )
             .unit(Unit::Millionth),
             STORE_MICROS,
         );
         let reads_ms = Description::new(
             "kafka_log_remote_remotelogmanager_remotelogreaderfetchrateandtimems",
-            "Time of GETs sent to the slow store for readers, in milliseconds.",
+            "Latency of GETs to tiered storage for remote reads, in milliseconds.",
         );
         let reads_ms = reads_ms.kafka("kafka.log.remote:type=RemoteLogManager,name=RemoteLogReaderFetchRateAndTimeMs");
         registry.summaries(reads_ms.unit(Unit::Thousandth), &reads);
@@ -54,42 +54,44 @@ impl TierWork {
             reads_put_off: registry.gauges(by_shard(
                 "kafka_log_remote_remotestoragethreadpool_remotelogreadertaskqueuesize",
                 "kafka.log.remote:type=RemoteStorageThreadPool,name=RemoteLogReaderTaskQueueSize",
-                "Parts of segments that readers asked for and that wait for room in memory, or for the quota.",
+                "Downloads from tiered storage that are waiting for cache space or quota.",
             )),
             reads_idle: idle(
                 "kafka_log_remote_remotestoragethreadpool_remotelogreaderavgidle_percent",
                 "kafka.log.remote:type=RemoteStorageThreadPool,name=RemoteLogReaderAvgIdlePercent",
-                "Part of the room for reads of the slow store that no GET under way needs, 0 to 1.",
+                "Fraction of the remote read cache that is not reserved by GETs in flight, from 0 to 1.",
             ),
             copies_idle: idle(
                 "kafka_log_remote_remotelogmanager_remotelogmanagertasksavgidle_percent",
                 "kafka.log.remote:type=RemoteLogManager,name=RemoteLogManagerTasksAvgIdlePercent",
-                "Part of `remote.log.manager.copier.thread.pool.size` that no partition uses to copy or delete, 0 to 1.",
+                "Fraction of `remote.log.manager.copier.thread.pool.size` that is not in use for copies or \
+                     deletions, from 0 to 1.",
             ),
             copy_throttle: Throttle::new(registry, &COPY_THROTTLE),
             read_throttle: Throttle::new(registry, &READ_THROTTLE),
             expired_searches: counter(
                 "kafka_server_delayedremotelistoffsetsmetrics_expires_total",
                 "kafka.server:type=DelayedRemoteListOffsetsMetrics,name=ExpiresPerSec",
-                "Searches of the slow store by time that did not end within `remote.list.offsets.request.timeout.ms`, or the client's limit.",
+                "Timestamp lookups in tiered storage that exceeded `remote.list.offsets.request.timeout.ms` \
+                     or the client's timeout.",
             ),
         }
     }
 }
 
-/// Name here, name there, what it says: of the average, then of the maximum.
+/// The metric name, Kafka's JMX name and the help text, first for the average and then for the maximum.
 type ThrottleNames = [(&'static str, &'static str, &'static str); 2];
 
 const COPY_THROTTLE: ThrottleNames = [
     (
         "kafka_server_remotelogmanager_remote_copy_throttle_time_avg",
         "kafka.server:type=RemoteLogManager,name=remote-copy-throttle-time-avg",
-        "Milliseconds for which copies to the slow store have to wait for their quota, on average over the last minute.",
+        "Average time in milliseconds that the quota delayed copies to tiered storage in the last minute.",
     ),
     (
         "kafka_server_remotelogmanager_remote_copy_throttle_time_max",
         "kafka.server:type=RemoteLogManager,name=remote-copy-throttle-time-max",
-        "The longest time for which a copy to the slow store has had to wait for its quota in the last minute, in milliseconds.",
+        "Maximum time in milliseconds that the quota delayed a copy to tiered storage in the last minute.",
     ),
 ];
 
@@ -97,16 +99,16 @@ const READ_THROTTLE: ThrottleNames = [
     (
         "kafka_server_remotelogmanager_remote_fetch_throttle_time_avg",
         "kafka.server:type=RemoteLogManager,name=remote-fetch-throttle-time-avg",
-        "Milliseconds for which reads of the slow store have to wait for their quota, on average over the last minute.",
+        "Average time in milliseconds that the quota delayed reads from tiered storage in the last minute.",
     ),
     (
         "kafka_server_remotelogmanager_remote_fetch_throttle_time_max",
         "kafka.server:type=RemoteLogManager,name=remote-fetch-throttle-time-max",
-        "The longest time for which a read of the slow store has had to wait for its quota in the last minute, in milliseconds.",
+        "Maximum time in milliseconds that the quota delayed a read from tiered storage in the last minute.",
     ),
 ];
 
-/// How long a quota holds up those who come to it.
+/// The average and maximum delay that a quota has recently imposed.
 pub(super) struct Throttle {
     average: Gauge,
     longest: Gauge,
@@ -120,12 +122,12 @@ impl Throttle {
         Self { average, longest, recent: Mutex::default() }
     }
 
-    /// Somebody has to wait so long.
+    /// Records that a transfer was delayed by `wait`.
     pub fn record(&self, wait: Duration, now: Duration) {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner).record(wait, now);
     }
 
-    /// Shows what there was lately; 0 if nobody had to wait.
+    /// Updates the gauges. They are 0 if nothing was delayed recently.
     pub fn show(&self, now: Duration) {
         let (average, longest) = self.recent.lock().unwrap_or_else(PoisonError::into_inner).figures(now);
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
@@ -134,7 +136,7 @@ impl Throttle {
     }
 }
 
-/// Waits of this turn and of the one before.
+/// The delays of the current and the previous sample window.
 #[derive(Default)]
 struct Recent {
     began: Duration,
@@ -165,7 +167,7 @@ impl Recent {
         waits.longest = waits.longest.max(wait);
     }
 
-    /// Average and maximum.
+    /// Returns the average and the maximum delay.
     fn figures(&mut self, now: Duration) -> (Duration, Duration) {
         self.turn(now);
         let [this, before] = self.turns;
@@ -179,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_are_shown_for_a_minute_at_most() {
+    fn throttle_times_expire_within_a_minute() {
         let (mut recent, second) = (Recent::default(), Duration::from_secs(1));
         assert_eq!(recent.figures(100 * second), (Duration::ZERO, Duration::ZERO));
         recent.record(second, 101 * second);

@@ -1,6 +1,6 @@
-//! Readers of one segment, where memory has room for two of its parts.
+//! Tests with readers of one segment and a cache that fits two of its parts.
 //!
-//! Time is the simulator's: a GET takes a few milliseconds.
+//! They run in simulated time, where a GET takes a few milliseconds.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ use super::*;
 use crate::counters::BrokerCounters;
 
 const RECORDS: &[u8] = b"123456789";
-/// What the definition of CRC-32C gives for them.
+/// The standard CRC-32C check value, which is the checksum of `RECORDS`.
 const CRC: u32 = 0xe306_9283;
 const BYTES_MAX: usize = 2 * RECORDS.len();
 const SOON: Duration = Duration::from_millis(50);
@@ -64,7 +64,7 @@ impl Rig {
         PartPlace { key: &self.key, tiered: &self.tiered, contents: &self.contents, number }
     }
 
-    /// Asks for a part that is not here. Gives what wakes its reader.
+    /// Requests a part that is not cached. Returns the signal that its callback raises.
     fn ask(&self, number: usize) -> Signal {
         let signal = Signal::new();
         let raised = signal.clone();
@@ -103,7 +103,7 @@ fn run(test: impl Future<Output = ()> + 'static) {
 }
 
 #[test]
-fn at_the_bound_the_part_goes_that_was_not_asked_for_longest() {
+fn least_recently_used_part_is_evicted() {
     run(async {
         let rig = Rig::new(NO_QUOTA);
         rig.read(0).await;
@@ -116,13 +116,13 @@ fn at_the_bound_the_part_goes_that_was_not_asked_for_longest() {
 }
 
 #[test]
-fn who_found_no_room_is_woken_when_another_has_taken_his_part() {
+fn queued_reader_is_woken_when_a_part_is_released() {
     run(async {
         let rig = Rig::new(NO_QUOTA);
         let [_, _, third] = [0, 1, 2].map(|number| rig.ask(number));
-        // Reading ahead does not take the place of who waits.
+        // A prefetch must not replace the queued reader's callback.
         rig.reads.begin_part(rig.place(2), &rig.payer);
-        assert!(!is_woken(&third, 10 * SOON).await, "what nobody has got yet stays");
+        assert!(!is_woken(&third, 10 * SOON).await, "unread parts are not evicted");
         rig.take(1);
         assert!(is_woken(&third, SOON).await);
         rig.take(2);
@@ -131,7 +131,7 @@ fn who_found_no_room_is_woken_when_another_has_taken_his_part() {
 }
 
 #[test]
-fn parts_that_nobody_takes_give_way_in_time_and_those_who_wait_have_a_bound() {
+fn unread_parts_become_evictable_and_queue_is_bounded() {
     run(async {
         let rig = Rig::new(NO_QUOTA);
         let signals: Vec<Signal> = (0..rig.contents.parts.len()).map(|number| rig.ask(number)).collect();
@@ -141,14 +141,14 @@ fn parts_that_nobody_takes_give_way_in_time_and_those_who_wait_have_a_bound() {
         assert!(is_woken(&again, 3 * SOON).await);
         rig.take(2);
         assert!(rig.reads.held.borrow().stalled.is_empty());
-        assert_eq!(rig.payer.counters.requests.value(), 3, "nothing is read for those who never asked again");
+        assert_eq!(rig.payer.counters.requests.value(), 3, "abandoned requests are not downloaded");
     });
 }
 
 #[test]
-fn who_was_beyond_the_quota_is_woken_when_it_lets_him_read() {
+fn throttled_reader_is_woken_when_quota_allows() {
     run(async {
-        // One part a second.
+        // The quota allows one part per second.
         let rig = Rig::new(9);
         rig.read(0).await;
         for number in 1..3 {
@@ -161,7 +161,7 @@ fn who_was_beyond_the_quota_is_woken_when_it_lets_him_read() {
 }
 
 #[test]
-fn a_part_stays_from_one_fetch_of_it_to_the_next() {
+fn partly_read_part_stays_pinned_between_fetches() {
     run(async {
         let rig = Rig::new(NO_QUOTA);
         let [_, _, third] = [0, 1, 2].map(|number| rig.ask(number));
@@ -170,13 +170,13 @@ fn a_part_stays_from_one_fetch_of_it_to_the_next() {
             rig.take_some(0);
             rig.take_some(1);
         }
-        assert!(is_woken(&third, TIER_BEGUN_KEPT + SOON).await, "their readers have left");
+        assert!(is_woken(&third, TIER_BEGUN_KEPT + SOON).await, "the pins expire after the readers stop");
         assert_eq!(rig.payer.counters.requests.value(), 3);
     });
 }
 
 #[test]
-fn the_quota_goes_to_who_asked_first_however_often_others_ask() {
+fn quota_is_granted_in_request_order() {
     run(async {
         let rig = Rig::new(9);
         rig.read(0).await;
