@@ -64,7 +64,10 @@ impl ContentsFiles {
             fs::list_dir(&self.folder).await
         };
         let entries = listed.await.unwrap_or_else(|why| {
-            warn!(folder = %self.folder.display(), "failed to open the remote index cache; manifests will not be cached on disk: {why}");
+            warn!(
+                dir = %self.folder.display(), error = %why,
+                "failed to open the remote index cache; manifests will not be cached on disk"
+            );
             Vec::new()
         });
         for entry in entries {
@@ -88,7 +91,7 @@ impl ContentsFiles {
         let path = self.path((key, id));
         let found = fs::read_file(&path).await.ok().and_then(|file| decode(id, file));
         if found.is_none() {
-            warn!(file = %path.display(), "cached remote segment manifest is corrupt; downloading it from tiered storage");
+            warn!(file = %path.display(), "cached remote segment manifest is corrupt; downloading it again");
             self.held.borrow_mut().remove((key, id));
         }
         found

@@ -173,8 +173,8 @@ impl MetadataTopic {
         if let Some(code) = error {
             warn!(
                 code = code.name(),
-                "failed to create {TIER_METADATA_TOPIC}, so no segments are tiered. Check that the cluster has at least \
-                 remote.log.metadata.topic.replication.factor brokers"
+                "failed to create {TIER_METADATA_TOPIC}, so no segments are tiered. Check that the cluster has at \
+                 least remote.log.metadata.topic.replication.factor brokers"
             );
         }
         error.is_none()

@@ -132,9 +132,15 @@ impl TierGauges {
         shown.partitions = shown.partitions + usize::from(to.is_some()) - usize::from(from.is_some());
         let (from, to) = (from.unwrap_or_default(), to.unwrap_or_default());
         let all = |figures: TierFigures| {
-            let TierFigures { lag_bytes, lag_segments, bytes, segments, delete_lag_bytes, delete_lag_segments, micros } =
-                figures;
-            [lag_bytes, lag_segments, bytes, segments, delete_lag_bytes, delete_lag_segments, micros]
+            [
+                figures.lag_bytes,
+                figures.lag_segments,
+                figures.bytes,
+                figures.segments,
+                figures.delete_lag_bytes,
+                figures.delete_lag_segments,
+                figures.micros,
+            ]
         };
         self.bytes.fetch_add(to.bytes - from.bytes, Ordering::Relaxed);
         for ((gauge, from), to) in shown.gauges.iter().zip(all(from)).zip(all(to)) {

@@ -108,8 +108,8 @@ async fn delete_unknown_topics(service: &TieredStorage) -> Result<(), StoreError
 
 /// Returns the modification time before which an orphaned object may be deleted.
 ///
-/// The time comes from the store, because a broker clock that is a week ahead would defeat [`ORPHAN_RETENTION`]. Reading
-/// it writes a temporary object under `prefix`, which no other task may be scanning.
+/// The time comes from the store, because a broker clock that is a week ahead would defeat [`ORPHAN_RETENTION`].
+/// Reading it writes a temporary object under `prefix`, which no other task may be scanning.
 async fn orphan_cutoff_ms(store: &dyn ObjectStore, prefix: &str) -> Result<i64, StoreError> {
     let now_ms = clock_ms(store, ObjectKey::new(&format!("{prefix}now"))).await?;
     Ok(now_ms - i64::try_from(ORPHAN_RETENTION.as_millis()).expect("a week in milliseconds fits in i64"))

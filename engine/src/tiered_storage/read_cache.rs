@@ -33,7 +33,7 @@ use super::segment_catalog::Tiered;
 use super::task_metrics::TierWork;
 use crate::counters::TierReadCounters;
 
-/// How long a downloaded object that nobody has read yet is protected from eviction, and how long a queued download
+/// How long a downloaded object that is still unread is protected from eviction, and how long a queued download
 /// keeps its place without being requested again.
 const TIER_UNREAD_KEPT: Duration = Duration::from_secs(10);
 
@@ -401,7 +401,8 @@ impl TierReads {
                 Some(What::Refused(now().as_duration()))
             }
             Err(error) => {
-                warn!(topic = %order.payer.topic, partition = %order.key.partition, object = %order.object, "remote segment object is missing or corrupt: {error}");
+                let (topic, partition) = (&order.payer.topic, order.key.partition);
+                warn!(%topic, %partition, object = %order.object, %error, "failed to read a remote segment object");
                 Some(What::Lost(now().as_duration()))
             }
         }

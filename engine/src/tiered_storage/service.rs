@@ -126,7 +126,7 @@ impl TieredStorage {
         self.metadata_topic.clone().run_consumer().await;
     }
 
-    /// Starts a [`LeaderTask`] for each led partition and updates the gauges, every `remote.log.manager.task.interval.ms`.
+    /// Starts a [`LeaderTask`] for each led partition and updates the gauges, once per task interval.
     async fn run_task_scheduler(self: Rc<Self>) {
         loop {
             sleep(self.replicas.settings.tier.interval).await;
@@ -278,7 +278,7 @@ impl RemoteReader for TieredStorage {
     }
 
     fn aux_state(&self, partition: &Partition, log_start: Offset, local_start: Offset) -> RemoteAuxState {
-        // A leader that is still backfilling has a gap that is not in tiered storage. A read replica does not wait for it.
+        // A leader that is still backfilling has a gap that is not in tiered storage. A read replica skips it.
         let may_be_tiered = partition.uses_tier() || self.replicas.settings.wal.copies_kept.is_none();
         if log_start >= local_start || !may_be_tiered {
             return RemoteAuxState::NotTiered;

@@ -630,7 +630,7 @@ fn what_cannot_be_copied_stays_on_the_disk_is_told_of_and_copied_later() {
     // A copy is given up after half a minute.
     let told = trace::told_while(|| rig.cluster.world.run_for(70 * SECOND));
     assert!(of(&rig, "errors_total") > errors + 1, "copies are begun again");
-    assert!(told.iter().any(|(_, line)| line.contains("tiering goes on later")), "{told:?}");
+    assert!(told.iter().any(|(_, line)| line.contains("failed to copy or delete remote segments")), "{told:?}");
     assert!(of(&rig, "lagsegments") > 10, "segments wait");
     let (local, tiered) = (rig.offset(EARLIEST_LOCAL), rig.offset(LATEST_TIERED));
     assert!(local <= tiered + 1, "the disk begins at {local}, and the store ends with {tiered}");
