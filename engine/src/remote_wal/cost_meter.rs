@@ -1,74 +1,72 @@
-//! What this broker costs, and what waits to be put: on its metrics page, and against its ceiling.
+//! Converts the broker's object store requests and cross-zone traffic into dollars.
 //!
-//! Path: the store's counts by purpose, and the shards' bytes between zones → `sakia_remote::cost` → dollars by cause → how far apart
-//! objects are put (`Ceiling`), which `put` obeys.
-//! Cost: nothing on the path of a batch.
+//! The meter periodically prices the usage, publishes it as metrics together with the sizes of the upload queues, and
+//! reports it to the PUT rate limiter, which spaces uploads to stay within the monthly budget. It adds no work to the
+//! produce path.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{now, sleep};
 use sakia_remote::cost::Usage;
-use sakia_remote::cost::ceiling::Reach;
-use sakia_remote::store::{Purpose, Verb};
-use tracing::warn;
+use sakia_remote::store::{Purpose, StoreCounters, Verb};
 
-use super::combiner::{Combiner, Matter};
+use super::combiner::context::CombinerContext;
+use super::combiner::uploader::Uploader;
 
-/// The metrics page follows the store by this much.
-const BILL_EVERY: Duration = Duration::from_millis(200);
+/// The interval between updates. The cost metrics lag behind the store by at most this much.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Combiner {
-    /// Keeps the bill, for ever.
-    pub(crate) async fn bill_for_ever(self: Rc<Self>) {
-        self.counters.bill.prices.with(&[&self.settings.wal.prices.source]).set(1);
+/// Keeps the cost metrics and the PUT rate limit up to date.
+pub(super) struct CostMeter {
+    context: Rc<CombinerContext>,
+    uploader: Rc<Uploader>,
+    /// The request counts of all WAL buckets together.
+    requests: StoreCounters,
+}
+
+impl CostMeter {
+    pub fn new(context: Rc<CombinerContext>, uploader: Rc<Uploader>, requests: StoreCounters) -> Self {
+        Self { context, uploader, requests }
+    }
+
+    pub async fn run(self) {
+        self.context.metrics.bill.prices.with(&[&self.context.config.wal.prices.source]).set(1);
         loop {
-            self.bill();
-            self.show_queues();
-            sleep(BILL_EVERY).await;
+            self.update_costs();
+            self.update_queue_metrics();
+            sleep(UPDATE_INTERVAL).await;
         }
     }
 
-    fn bill(&self) {
-        let (wal, shown) = (&self.settings.wal, &self.counters.bill);
+    fn update_costs(&self) {
+        let (wal, metrics) = (&self.context.config.wal, &self.context.metrics.bill);
         let usage = Usage {
             requests: self.requests.clone(),
             retention: wal.retention,
-            confirming: self.gapless.kept_for(BILL_EVERY),
-            control_bytes: shown.control_bytes.value(),
-            record_bytes: shown.record_bytes.value(),
+            confirming: self.uploader.sequenced.accrue_usage(UPDATE_INTERVAL),
+            control_bytes: metrics.control_bytes.value(),
+            record_bytes: metrics.record_bytes.value(),
         };
-        let bill = wal.prices.bill(&usage);
-        shown.show_requests(&usage.requests);
-        shown.show_dollars(&bill);
-        let total: f64 = bill.iter().map(|(_, dollars)| dollars).sum();
+        let costs = wal.prices.bill(&usage);
+        metrics.show_requests(&usage.requests);
+        metrics.show_dollars(&costs);
+
+        let total: f64 = costs.iter().map(|(_, dollars)| dollars).sum();
         let puts = usage.requests.counts_for(Purpose::Wal).attempts(Verb::Put);
-        let mut ceiling = self.ceiling.borrow_mut();
-        ceiling.spent(total - wal.prices.puts(puts), wal.prices.puts(1), now().as_duration());
-        let window = ceiling.window(wal.interval).min(wal.window_max());
-        shown.window.set(i64::try_from(window.as_micros()).unwrap_or(i64::MAX));
+        let mut rate_limiter = self.uploader.writer.rate_limiter.borrow_mut();
+        rate_limiter.spent(total - wal.prices.puts(puts), wal.prices.puts(1), now().as_duration());
+        let window = rate_limiter.window(wal.interval).min(wal.window_max());
+        metrics.window.set(i64::try_from(window.as_micros()).unwrap_or(i64::MAX));
     }
 
-    fn show_queues(&self) {
-        let number = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        for (stream, packer) in [("plain", &self.packer), ("gapless", &self.gapless.packer)] {
-            let packer = packer.borrow();
-            self.counters.queued_bytes.with(&[stream]).set(number(packer.queued_bytes()));
-            self.counters.queued_ranges.with(&[stream]).set(number(packer.queued_ranges()));
-        }
-    }
-
-    /// An object is put, for the first time or again. Objects that are full, or too old to wait, may put the ceiling out of reach.
-    pub(crate) fn note_sent(&self, at: Duration) {
-        if self.ceiling.borrow_mut().put(at) == Reach::Beyond {
-            self.counters.bill.above_ceiling.increment();
-            if let Some(puts) = self.quiet.more(Matter::Ceiling, 1, at) {
-                warn!(
-                    puts,
-                    "more is put than remote.wal.put.rate.max or the monthly budget allows: objects are full, or would wait for more \
-                     than a quarter of remote.wal.fallback.after.ms"
-                );
-            }
+    fn update_queue_metrics(&self) {
+        let metrics = &self.context.metrics;
+        let to_gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+        for (stream, packer) in [("plain", self.uploader.plain.packer()), ("gapless", self.uploader.sequenced.packer())]
+        {
+            metrics.queued_bytes.with(&[stream]).set(to_gauge(packer.queued_bytes()));
+            metrics.queued_ranges.with(&[stream]).set(to_gauge(packer.queued_ranges()));
         }
     }
 }

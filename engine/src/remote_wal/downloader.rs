@@ -1,16 +1,18 @@
-//! From references to slices: one GET per object and follower broker.
+//! Downloads WAL objects for followers, with one GET per object and broker.
 //!
-//! Path: `CombinerMessage::Get` (a fetcher) → one task per object → checked slices to the owner shards, straight.
+//! Replica fetchers request the objects that their leaders reference. One task per object downloads it and sends its
+//! slices directly to the shards that own the partitions.
 //!
-//! Invariant: a slice that leaves here passed every check of `sakia_remote::get`; whether it continues the log is the
-//! owner shard's decision. An object that cannot be read is reported to everybody who wanted it (R12).
+//! Every delivered slice has passed the checks in `sakia_remote::get`; the shard decides whether the slice continues its
+//! log. If an object cannot be read, the partitions that need it are notified and fall back to direct replication
+//! (R12).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Class, blocking, now, sleep, spawn, timeout};
+use sakia_io::{Class, LogRateLimiter, blocking, now, sleep, spawn, timeout};
 use sakia_protocol::ids::PartitionKey;
 use sakia_remote::StoreError;
 use sakia_remote::get::{GetError, SliceBytes, Wanted, find_wanted};
@@ -19,22 +21,25 @@ use sakia_replication::get_trouble::{BreakerView, FailureTime};
 use sakia_replication::{Admission, GetFailure, GetTrouble, GetVerdict};
 use tracing::warn;
 
-use super::combiner::{Combiner, Matter};
+use super::combiner::context::CombinerContext;
 use crate::partition::messages::{Replicated, ReplicatedBytes};
 use crate::remote_wal::messages::RemoteWalMessage;
 use crate::replica_fetcher::download::{LONG_SLICE_BYTES, Named, WantedObject, WantedSlice};
 
-/// Why an object could not be used.
-enum ReadFailure {
-    Store(StoreError),
-    Damaged(GetError),
+/// The failure of one download attempt.
+#[derive(Debug, thiserror::Error)]
+enum DownloadError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Corrupt(#[from] GetError),
 }
 
-impl ReadFailure {
-    /// For the metrics page.
-    fn reason(&self) -> &'static str {
+impl DownloadError {
+    /// Returns the `reason` label of `sakia_wal_get_failures_total`.
+    fn metric_label(&self) -> &'static str {
         match self {
-            Self::Damaged(_) => "damaged",
+            Self::Corrupt(_) => "damaged",
             Self::Store(StoreError::Missing) => "missing",
             Self::Store(StoreError::OutOfRange { .. }) => "too_short",
             Self::Store(StoreError::BadReply { .. }) => "bad_reply",
@@ -42,127 +47,148 @@ impl ReadFailure {
             Self::Store(_) => "unavailable",
         }
     }
+
+    /// Classifies the error for the retry policy.
+    fn kind(&self) -> GetFailure {
+        match self {
+            Self::Store(StoreError::Missing) => GetFailure::Missing,
+            Self::Store(StoreError::OutOfRange { .. }) | Self::Corrupt(_) => GetFailure::Damaged,
+            Self::Store(_) => GetFailure::Other,
+        }
+    }
 }
 
-impl Combiner {
-    /// Begins to read objects. Each is a task; how many there are is bounded by the fetchers, one reply each.
-    pub(crate) fn get(self: &Rc<Self>, objects: Vec<WantedObject>) {
-        self.state.begin_use();
-        for object in objects {
-            spawn(Class::Foreground, self.clone().read(object)).detach();
+/// Downloads the objects that this broker's replica fetchers request.
+pub(super) struct Downloader {
+    context: Rc<CombinerContext>,
+    failure_log: LogRateLimiter,
+}
+
+impl Downloader {
+    pub fn new(context: Rc<CombinerContext>) -> Rc<Self> {
+        Rc::new(Self { context, failure_log: LogRateLimiter::default() })
+    }
+
+    /// Spawns one task per object. The fetchers bound the number of downloads in flight.
+    pub fn start_downloads(self: &Rc<Self>, requests: Vec<WantedObject>) {
+        self.context.bucket_state.begin_use();
+        for request in requests {
+            spawn(Class::Foreground, self.clone().download(request)).detach();
         }
     }
 
-    async fn read(self: Rc<Self>, object: WantedObject) {
-        let mut trouble = GetTrouble::new(now().as_duration());
-        let bucket = self.bucket(object.object.object.bucket).ok();
+    async fn download(self: Rc<Self>, request: WantedObject) {
+        let mut retry = GetTrouble::new(now().as_duration());
+        let bucket = self.context.bucket(request.object.object.bucket).ok();
         loop {
-            let patience = trouble.patience(self.failure_time());
-            let failure = match self.attempt(&object, patience).await {
-                Ok(slices) => return self.hand_over(&object, slices).await,
-                Err(failure) => failure,
+            let attempt_timeout = retry.patience(self.failure_time());
+            let error = match self.try_download(&request, attempt_timeout).await {
+                Ok(slices) => return self.deliver(&request, slices).await,
+                Err(error) => error,
             };
-            self.counters.get_failures.with(&[failure.reason()]).increment();
-            let (kind, why) = match &failure {
-                ReadFailure::Store(StoreError::Missing) => (GetFailure::Missing, "missing".to_owned()),
-                ReadFailure::Store(StoreError::OutOfRange { .. }) => (GetFailure::Damaged, "shorter".to_owned()),
-                ReadFailure::Store(error) => (GetFailure::Other, error.to_string()),
-                ReadFailure::Damaged(error) => (GetFailure::Damaged, error.to_string()),
-            };
-            let is_refusing = bucket.is_none_or(|bucket| bucket.is_refusing());
-            let breaker = if is_refusing { BreakerView::Open } else { BreakerView::Closed };
+            self.context.metrics.get_failures.with(&[error.metric_label()]).increment();
+            let is_breaker_open = bucket.is_none_or(|bucket| bucket.is_breaker_open());
+            let breaker = if is_breaker_open { BreakerView::Open } else { BreakerView::Closed };
             let time = self.failure_time();
-            match trouble.failed(kind, breaker, time) {
+            match retry.failed(error.kind(), breaker, time) {
                 GetVerdict::Again { after } => sleep(after).await,
                 GetVerdict::Bytes => {
-                    if let Some(objects) = self.quiet.more(Matter::Get, 1, time.now) {
-                        warn!(object = ?object.object.object, objects, "an object could not be read, asking for bytes: {why}");
+                    if let Some(objects) = self.failure_log.record(1, time.now) {
+                        warn!(
+                            object = ?request.object.object, objects, %error,
+                            "failed to download WAL object; falling back to direct replication"
+                        );
                     }
-                    return self.report_failure(&object, kind).await;
+                    return self.report_failure(&request, error.kind()).await;
                 }
             }
         }
     }
 
     fn failure_time(&self) -> FailureTime {
-        FailureTime { now: now().as_duration(), fallback_after: self.settings.wal.fallback_after }
+        FailureTime { now: now().as_duration(), fallback_after: self.context.config.wal.fallback_after }
     }
 
-    /// One GET, given up after `patience`; what the store still does about it is counted there.
-    async fn attempt(&self, object: &WantedObject, patience: Duration) -> Result<Vec<SliceBytes>, ReadFailure> {
-        let unavailable = |why: &str| ReadFailure::Store(StoreError::Retry { why: why.to_owned() });
-        let space = self.space().ok_or_else(|| unavailable("not registered"))?;
-        let bucket = self.bucket(object.object.object.bucket).map_err(ReadFailure::Store)?;
+    /// Sends one GET, hedged if it is slow, and returns the validated slices that were requested.
+    async fn try_download(
+        &self,
+        request: &WantedObject,
+        attempt_timeout: Duration,
+    ) -> Result<Vec<SliceBytes>, DownloadError> {
+        let metrics = &self.context.metrics;
+        let unavailable = |reason: &str| DownloadError::Store(StoreError::Retry { why: reason.to_owned() });
+        let space = self.context.space().ok_or_else(|| unavailable("the broker is not registered"))?;
+        let bucket = self.context.bucket(request.object.object.bucket)?;
         let sent_at = now();
         if let Admission::Refused { .. } = bucket.admit(sent_at.as_duration()) {
-            return Err(unavailable("the bucket's breaker is open"));
+            return Err(unavailable("the bucket's circuit breaker is open"));
         }
-        let key = object.object.object.key(&space);
-        // A damaged or missing object is no better the second time; why it is asked for again is decided above.
+        let (key, length) = (request.object.object.key(&space), u64::from(request.object.get_end));
+        // A hedged request would find the same missing or corrupt object. The caller decides whether to retry.
         let is_final = |error: &StoreError| !matches!(error, StoreError::Retry { .. } | StoreError::Unknown { .. });
-        let asked =
-            hedged(&bucket.get_hedge, || bucket.follower.get(&key, 0..u64::from(object.object.get_end)), is_final);
-        let unanswered = |_| (Sent::Once, Err(StoreError::late(patience)));
-        let (sent, result) = timeout(patience, asked).await.unwrap_or_else(unanswered);
+        let get = hedged(&bucket.get_hedge, || bucket.download_store.get(&key, 0..length), is_final);
+        let timed_out = |_| (Sent::Once, Err(StoreError::late(attempt_timeout)));
+        let (sent, result) = timeout(attempt_timeout, get).await.unwrap_or_else(timed_out);
         if sent == Sent::Twice {
-            self.counters.hedged.with(&["get"]).increment();
+            metrics.hedged.with(&["get"]).increment();
         }
-        let answered_at = now();
+        let finished_at = now();
         match &result {
-            Ok(_) | Err(StoreError::Missing | StoreError::OutOfRange { .. }) => bucket.works(),
-            Err(_) => bucket.fails(),
+            Ok(_) | Err(StoreError::Missing | StoreError::OutOfRange { .. }) => bucket.record_success(),
+            Err(_) => bucket.record_failure(),
         }
-        let bytes: Bytes = result.map_err(ReadFailure::Store)?;
-        self.counters.object_gets.increment();
-        self.counters.get_micros.record_time(answered_at - sent_at);
-        let wanted = |key: &PartitionKey| {
-            object.wanted_of(key).map(|slice| Wanted { from: slice.stored, epoch: slice.leader_epoch })
+        let bytes: Bytes = result?;
+        metrics.object_gets.increment();
+        metrics.get_micros.record_time(finished_at - sent_at);
+
+        let position = |key: &PartitionKey| {
+            request.wanted_of(key).map(|slice| Wanted { from: slice.stored, epoch: slice.leader_epoch })
         };
-        let found = find_wanted(&object.object, &bytes, wanted).map_err(ReadFailure::Damaged)?;
-        let opened = match found.expanded_bytes() {
-            0 => found.open(),
-            more => {
-                object.place.grow_to(u64::from(object.object.get_end) + more);
-                blocking(move || found.open()).await
+        let selected = find_wanted(&request.object, &bytes, position)?;
+        let slices = match selected.expanded_bytes() {
+            0 => selected.open(),
+            decompressed_bytes => {
+                request.place.grow_to(length + decompressed_bytes);
+                blocking(move || selected.open()).await
             }
         };
-        opened.map_err(ReadFailure::Damaged)
+        Ok(slices?)
     }
 
-    /// Short slices go first, so that a quiet partition's write does not wait behind a hot one's. Those of one partition keep their order.
-    async fn hand_over(&self, object: &WantedObject, mut slices: Vec<SliceBytes>) {
-        let long = slices.iter().filter(|slice| u64::from(slice.header.raw_length) >= LONG_SLICE_BYTES);
-        let hot: BTreeSet<PartitionKey> = long.map(|slice| slice.header.key).collect();
-        slices.sort_by_key(|slice| hot.contains(&slice.header.key));
+    /// Sends slices to their shards. Partitions that have only small slices go first, so that their writes do not wait
+    /// behind those of a busy partition. The slices of each partition keep their order.
+    async fn deliver(&self, request: &WantedObject, mut slices: Vec<SliceBytes>) {
+        let large = slices.iter().filter(|slice| u64::from(slice.header.raw_length) >= LONG_SLICE_BYTES);
+        let busy: BTreeSet<PartitionKey> = large.map(|slice| slice.header.key).collect();
+        slices.sort_by_key(|slice| busy.contains(&slice.header.key));
         let mut by_shard: BTreeMap<usize, Vec<Replicated>> = BTreeMap::new();
         for slice in slices {
             let header = slice.header;
-            let Some(wanted) = object.wanted_of(&header.key) else { continue };
-            by_shard.entry(wanted.shard.index()).or_default().push(Replicated {
+            let Some(follower) = request.wanted_of(&header.key) else { continue };
+            by_shard.entry(follower.shard.index()).or_default().push(Replicated {
                 key: header.key,
-                generation: wanted.generation,
-                leader_epoch: wanted.leader_epoch,
-                what: ReplicatedBytes::Slice { object: object.object.object, header, bytes: slice.bytes },
+                generation: follower.generation,
+                leader_epoch: follower.leader_epoch,
+                what: ReplicatedBytes::Slice { object: request.object.object, header, bytes: slice.bytes },
             });
         }
-        self.send(by_shard).await;
+        self.send_to_shards(by_shard).await;
     }
 
-    /// Only partitions that the leader named the object for lack what was in it; the others go on.
-    async fn report_failure(&self, object: &WantedObject, failure: GetFailure) {
+    /// Notifies the partitions for which the leader referenced the object. Other partitions are not affected.
+    async fn report_failure(&self, request: &WantedObject, failure: GetFailure) {
         let mut by_shard: BTreeMap<usize, Vec<Replicated>> = BTreeMap::new();
-        let named = object.wanted.iter().filter(|wanted| wanted.named == Named::Yes);
-        for WantedSlice { key, shard, generation, leader_epoch, .. } in named.copied() {
-            let what = ReplicatedBytes::ObjectFailed { object: object.object.object, failure };
-            let row = Replicated { key, generation, leader_epoch, what };
-            by_shard.entry(shard.index()).or_default().push(row);
+        let affected = request.wanted.iter().filter(|follower| follower.named == Named::Yes);
+        for WantedSlice { key, shard, generation, leader_epoch, .. } in affected.copied() {
+            let what = ReplicatedBytes::ObjectFailed { object: request.object.object, failure };
+            by_shard.entry(shard.index()).or_default().push(Replicated { key, generation, leader_epoch, what });
         }
-        self.send(by_shard).await;
+        self.send_to_shards(by_shard).await;
     }
 
-    async fn send(&self, by_shard: BTreeMap<usize, Vec<Replicated>>) {
-        for (shard, rows) in by_shard {
-            let _ = self.shards[shard].send(RemoteWalMessage::Downloaded(rows)).await;
+    async fn send_to_shards(&self, by_shard: BTreeMap<usize, Vec<Replicated>>) {
+        for (shard, results) in by_shard {
+            let _ = self.context.shards[shard].send(RemoteWalMessage::Downloaded(results)).await;
         }
     }
 }

@@ -7,15 +7,17 @@ use bytes::Bytes;
 use sakia_io::Reply;
 use sakia_metadata::image::Run;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionKey, Uuid};
-use sakia_remote::ObjectKey;
 use sakia_remote::continuation::PlacedSlice;
+use sakia_remote::get::GetError;
 use sakia_remote::history::Continued;
 use sakia_remote::key::StreamId;
 use sakia_remote::pack::ReadyRange;
 use sakia_remote::stream_checkpoint::LogState;
+use sakia_remote::{ObjectKey, StoreError};
 
 use crate::cluster::messages::{CombinerUpdate, RunPlace};
 use crate::partition::messages::{PublishedSlice, Replicated, ReturnedRange};
+use crate::remote_wal::recovery::WalReadError;
 use crate::replica_fetcher::download::WantedObject;
 
 /// A message to the remote WAL service of a shard. All but `WriteAnnouncements` come from the combiner.
@@ -42,25 +44,26 @@ pub enum RemoteWalMessage {
     Deleted { partitions: Vec<PartitionKey>, reply: Reply<Vec<PartitionKey>> },
 }
 
-/// What the combiner is told or asked.
+/// A message to the combiner thread.
 pub enum CombinerMessage {
-    /// Bytes for the bucket, lent until `Published` or `Returned` comes back.
+    /// Uploads ranges to the plain stream. Each range comes back as `Published` or `Returned`.
     Ready(LentRanges),
-    /// The same for the gapless stream: taken only in a run that `BeginRun` began, and published in order.
+    /// Uploads ranges to the sequenced stream, which publishes them in order. Ranges outside a WAL epoch are dropped.
     Gapless(LentRanges),
-    /// Read these objects once and hand their slices to the owner shards.
+    /// Downloads each object once and sends its slices to the shards that own their partitions.
     Get(Vec<WantedObject>),
-    /// Find what in the bucket continues a log (R20).
+    /// Finds the slices that continue the log of an uncleanly elected leader (R20).
     Search(SearchOrder),
-    /// Read one slice for its owner shard; the answer says why it could not be read.
+    /// Downloads and validates one slice that a scan or a replay has found.
     ReadSlice { slice: PlacedSlice, reply: Reply<Result<Bytes, SliceError>> },
-    /// Find what the bucket holds of a partition beyond its log, where objects confirm acks=all (R17).
+    /// Finds the acknowledged records of a `remote.wal.ack=object` partition that its local log does not have (R17).
     History(HistoryOrder),
-    /// A leader will lend ranges of a later generation than this one: where the gapless stream stands. Answered once there is one.
+    /// Begins a WAL epoch for the partition's ranges with a generation above `generation`. The response is the current
+    /// position of the sequenced stream, and is delayed until that stream is open.
     BeginRun { key: PartitionKey, generation: u64, reply: Reply<RunPlace> },
     /// A change of this broker's registration or of the set of active brokers.
     Cluster(CombinerUpdate),
-    /// Finish what is in flight and end.
+    /// Stops the combiner after the plain stream's in-flight uploads have finished.
     Stop { reply: Reply<()> },
 }
 
@@ -102,78 +105,83 @@ pub struct StoredSlices {
 /// Logs that checkpoints are to tell of, and how each stands; `None` if nothing is to be told beyond what was before.
 pub type ToldLogs = BTreeMap<PartitionKey, Option<LogState>>;
 
-/// Ranges of one shard.
+/// The ranges that one shard sends for upload in one message.
 #[derive(Debug)]
 pub struct LentRanges {
-    /// In the order in which they were lent.
+    /// The ranges, in the order in which they were enqueued.
     pub ranges: Vec<ReadyRange>,
-    /// When, on the process's clock.
+    /// The monotonic time at which the shard sent them.
     pub at: Duration,
 }
 
-/// Why a slice was not read.
+/// The reason why a slice could not be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SliceError {
-    /// The bucket may answer later.
-    #[error("{0}")]
-    Unanswered(String),
-    /// It is not there any more, or damaged.
-    #[error("{0}")]
-    Lost(String),
+    #[error(transparent)]
+    Unavailable(StoreError),
+    #[error("the broker is shutting down")]
+    ShuttingDown,
+    #[error("object {key} is missing or truncated: {error}")]
+    NotFound { key: ObjectKey, error: StoreError },
+    #[error("object {key} is corrupt: {error}")]
+    Corrupt { key: ObjectKey, error: GetError },
 }
 
-/// A search for what continues one log.
+impl SliceError {
+    /// Returns whether the slice is permanently lost, so that a retry cannot succeed.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        matches!(self, Self::NotFound { .. } | Self::Corrupt { .. })
+    }
+}
+
+/// A request to find the slices in plain streams that continue a log.
 pub struct SearchOrder {
-    /// The partition.
     pub key: PartitionKey,
-    /// Brokers that may have led it.
+    /// The brokers that may have led the partition.
     pub replicas: Vec<BrokerId>,
-    /// End of the log.
+    /// The end offset of the local log.
     pub end: Offset,
-    /// Leader epoch of its last record.
+    /// The leader epoch of the last record, or `None` if the log is empty.
     pub epoch: Option<LeaderEpoch>,
-    /// Slices in the order of their offsets, or why the bucket could not be searched.
-    pub reply: Reply<Result<Vec<PlacedSlice>, String>>,
+    /// Receives the slices in offset order.
+    pub reply: Reply<Result<Vec<PlacedSlice>, WalReadError>>,
 }
 
-/// A search for what the runs of a partition hold beyond its log.
+/// A request to find the slices that a partition's WAL epochs hold from an offset on.
 pub struct HistoryOrder {
-    /// The partition.
     pub key: PartitionKey,
-    /// Its runs; the writer of the last one is fenced.
+    /// The WAL epochs, oldest first. If the last one has no end offset, the controller must have fenced its writer.
     pub runs: Vec<Run>,
-    /// Objects of the last one's stream may be missing below this number (R16).
+    /// The objects below this number in the last epoch's stream may have been garbage collected (R16).
     pub floor: u64,
-    /// End of the log.
+    /// The first offset of interest, which is usually the end offset of the local log.
     pub from: Offset,
-    /// Which part of what lies behind it.
     pub part: HistoryPart,
-    /// Where an earlier search came to: behind this object nothing of its stream is looked at again.
+    /// The object at which an earlier replay stopped. Newer objects of its stream need not be read again.
     pub reached: Option<ObjectKey>,
-    /// What to do about objects that somebody deleted.
     pub missing: Missing,
-    /// What was found, or why not everything can be seen at present.
-    pub reply: Reply<Result<Continued, String>>,
+    pub reply: Reply<Result<Continued, WalReadError>>,
 }
 
-/// Which part of a history is wanted.
+/// Selects the records that a replay returns. One response holds a bounded number of slices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HistoryPart {
-    /// The oldest records, as many as one search holds.
+    /// The oldest records that fit in one response.
     Oldest,
-    /// The newest.
+    /// The newest records that fit in one response.
     Newest,
-    /// What follows where a checkpoint says last how the log stood; the oldest where none does. Rule: R21.
+    /// The records after the latest checkpointed state of the log, or the oldest records if there is none (R21).
     SinceCheckpoint,
 }
 
-/// What a leader that opens a run does where the bucket answers, and lacks something that it must hold.
+/// What a replay does when the store confirms that required data is missing or corrupt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Missing {
-    /// It waits for it.
+    /// The replay fails, and the partition stays unavailable until the data is restored.
     Awaited,
-    /// It was elected uncleanly, and goes on without. Rule: R18.
+    /// The replay continues without the data, because the leader was elected uncleanly (R18).
     GivenUp,
-    /// Its run is open, and it reads older records again: `kafka-delete-records` gives them up.
+    /// The replay fails, but the leader keeps serving newer records. `kafka-delete-records` abandons the older ones.
     Older,
 }

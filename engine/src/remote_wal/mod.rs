@@ -1,8 +1,8 @@
 //! Replication through an object store (KIP-1176).
 
 pub mod combiner;
-pub mod cost_meter;
-pub mod downloader;
+mod cost_meter;
+mod downloader;
 pub mod gc;
 pub mod messages;
 pub mod metadata_topic;

@@ -19,6 +19,7 @@ use sakia_remote::object::SliceHeader;
 use crate::partition::Partition;
 use crate::partition::recovery::{RecoveredAppendError, WRITE_POLL_INTERVAL};
 use crate::remote_wal::messages::{CombinerMessage, SliceError};
+use crate::remote_wal::recovery::WalReadError;
 
 /// The most slices that a shard is reading or has read without appending them yet. A slice holds at most
 /// `LEND_BYTES_MAX` bytes plus one batch.
@@ -37,8 +38,8 @@ pub(super) enum WalRecoveryError {
     #[error("the broker is shutting down")]
     ShuttingDown,
     /// The WAL could not be scanned, or it is missing required objects.
-    #[error("{0}")]
-    Scan(String),
+    #[error(transparent)]
+    Scan(WalReadError),
     #[error(transparent)]
     Slice(#[from] SliceError),
     #[error(transparent)]
@@ -100,7 +101,7 @@ impl SliceReader {
         spawn(Class::Foreground, async move {
             let permit = reader.permits.take_one().await;
             let response = reader.request(|reply| CombinerMessage::ReadSlice { slice, reply }).await;
-            let bytes = response.unwrap_or_else(|error| Err(SliceError::Unanswered(error.to_string())))?;
+            let bytes = response.unwrap_or(Err(SliceError::ShuttingDown))?;
             Ok((bytes, permit))
         })
     }
@@ -126,10 +127,10 @@ impl SliceReader {
             check()?;
             let (bytes, _permit) = match read.await {
                 Ok(read) => read,
-                Err(error @ SliceError::Lost(_)) => {
+                Err(error) if error.is_lost() => {
                     return Ok(Some(LostSlice { offsets: Hole { from: header.base, to: header.next }, error }));
                 }
-                Err(error @ SliceError::Unanswered(_)) => return Err(error.into()),
+                Err(error) => return Err(error.into()),
             };
             append_slice(partition, &bytes, &header, check).await?;
         }

@@ -17,7 +17,7 @@ use sakia_remote::limits::SEARCH_SLICES_MAX;
 use tracing::{info, warn};
 
 use super::RemoteWal;
-use super::recovery::wal_scan::SEARCH_MAX;
+use super::recovery::SCAN_TIMEOUT;
 use super::slice_reader::WalRecoveryError;
 use crate::partition::Partition;
 use crate::remote_wal::messages::{CombinerMessage, SearchOrder};
@@ -63,7 +63,7 @@ async fn recover(wal: &RemoteWal, partition: &Partition, record: &PartitionImage
         let had_records = partition.log().latest_epoch().is_some();
         let slices = scan(wal, partition, record).await?;
         let is_last_scan = slices.is_empty() || had_records && slices.len() < SEARCH_SLICES_MAX;
-        let deadline = now() + SEARCH_MAX;
+        let deadline = now() + SCAN_TIMEOUT;
         let check = || {
             if now() >= deadline {
                 Err(WalRecoveryError::TimedOut)

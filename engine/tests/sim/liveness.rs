@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::remote_wal::combiner::choose::OWN_BUCKET_WAIT;
+use sakia_engine::remote_wal::combiner::LOCAL_BUCKET_TIMEOUT;
 use sakia_io::now;
 use sakia_io::sim::{Crash, Random};
 use sakia_protocol::api::error::ErrorCode;
@@ -479,7 +479,7 @@ fn a_broker_whose_bucket_is_gone_when_it_registers_writes_to_another_one() {
     rig.run_for(SECOND * 3);
     rig.cluster.crash_broker(1, Crash::Kill);
     rig.cluster.start_broker(1);
-    rig.run_for(OWN_BUCKET_WAIT + FINDS_BACK_WITHIN);
+    rig.run_for(LOCAL_BUCKET_TIMEOUT + FINDS_BACK_WITHIN);
     assert_eq!(rig.buckets_of(1), [0]);
     rig.is_by_reference();
     rig.cluster.buckets[1].change_faults(|faults| faults.reach = Reach::Up);

@@ -1,6 +1,7 @@
-//! One of the cluster's buckets, as this broker sees it: its store, its breaker, and how long its answers usually take.
+//! This broker's client for one WAL bucket.
 //!
-//! Invariant: what one bucket does decides nothing about another: each has its breaker, and its hedges.
+//! Each bucket has its own circuit breaker and hedging policies, so a slow or failing bucket does not affect requests
+//! to the others.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,78 +17,78 @@ use tracing::{info, warn};
 
 use super::BucketState;
 
-/// A bucket, its store once for each purpose that requests are counted for.
-pub(crate) struct Bucket {
-    /// Its place in `remote.wal.storage.url`, and so in references and runs (Rule: R13).
-    pub(crate) number: u8,
-    pub(crate) wal: Rc<dyn ObjectStore>,
-    pub(crate) follower: Rc<dyn ObjectStore>,
-    pub(crate) search: Rc<dyn ObjectStore>,
-    pub(crate) sweep: Rc<dyn ObjectStore>,
-    pub(crate) probe: Rc<dyn ObjectStore>,
-    pub(crate) warm: Rc<dyn ObjectStore>,
-    /// When it answered last, so that there is a connection.
-    pub(crate) used_at: Cell<Moment>,
-    /// When puts are sent twice.
-    pub(crate) put_hedge: RefCell<Hedge>,
-    /// When reads for followers are.
-    pub(crate) get_hedge: RefCell<Hedge>,
-    pub(crate) breaker: RefCell<Breaker>,
-    pub(crate) state: BucketState,
+/// A WAL bucket. All `*_store` handles reach the same store and differ only in the `purpose` label under which their
+/// requests are counted.
+pub(in crate::remote_wal) struct Bucket {
+    /// The position of the bucket in `remote.wal.storage.url`. Object references and WAL epochs identify the bucket by
+    /// this index (R13).
+    pub index: u8,
+    pub upload_store: Rc<dyn ObjectStore>,
+    pub download_store: Rc<dyn ObjectStore>,
+    pub recovery_store: Rc<dyn ObjectStore>,
+    pub gc_store: Rc<dyn ObjectStore>,
+    pub probe_store: Rc<dyn ObjectStore>,
+    pub keepalive_store: Rc<dyn ObjectStore>,
+    /// The time of the last successful upload or download, or of the last keepalive check.
+    pub last_used_at: Cell<Moment>,
+    /// Decides when a slow PUT is sent a second time.
+    pub put_hedge: RefCell<Hedge>,
+    /// Decides when a slow GET for followers is sent a second time.
+    pub get_hedge: RefCell<Hedge>,
+    breaker: RefCell<Breaker>,
+    /// Makes the state of the circuit breaker visible to the shards.
+    shared_state: BucketState,
 }
 
 impl Bucket {
-    pub(crate) fn new(number: u8, store: &dyn ObjectStore, settings: &WalSettings, state: BucketState) -> Self {
+    pub fn new(index: u8, store: &dyn ObjectStore, config: &WalSettings, shared_state: BucketState) -> Self {
         Self {
-            number,
-            wal: store.counting(Purpose::Wal),
-            follower: store.counting(Purpose::Follower),
-            search: store.counting(Purpose::Search),
-            sweep: store.counting(Purpose::Sweep),
-            probe: store.counting(Purpose::Probe),
-            warm: store.counting(Purpose::Warm),
-            used_at: Cell::new(now()),
-            put_hedge: RefCell::new(Hedge::new(settings.put_hedge_percent)),
-            get_hedge: RefCell::new(Hedge::new(settings.get_hedge_percent)),
+            index,
+            upload_store: store.counting(Purpose::Wal),
+            download_store: store.counting(Purpose::Follower),
+            recovery_store: store.counting(Purpose::Search),
+            gc_store: store.counting(Purpose::Sweep),
+            probe_store: store.counting(Purpose::Probe),
+            keepalive_store: store.counting(Purpose::Warm),
+            last_used_at: Cell::new(now()),
+            put_hedge: RefCell::new(Hedge::new(config.put_hedge_percent)),
+            get_hedge: RefCell::new(Hedge::new(config.get_hedge_percent)),
             breaker: RefCell::new(Breaker::default()),
-            state,
+            shared_state,
         }
     }
 
-    /// Whether a request may be sent now.
-    pub(crate) fn admit(&self, at: Duration) -> Admission {
+    /// Asks the circuit breaker whether a request may be sent at time `at`.
+    pub fn admit(&self, at: Duration) -> Admission {
         self.breaker.borrow_mut().admit(at)
     }
 
-    /// Whether requests are refused at present, a due probe aside.
-    pub(crate) fn is_refusing(&self) -> bool {
+    /// Returns whether the circuit breaker rejects all requests other than probes.
+    pub fn is_breaker_open(&self) -> bool {
         self.breaker.borrow().is_open()
     }
 
-    /// It answered as it should.
-    pub(crate) fn works(&self) {
+    /// Records a conclusive response, which closes the circuit breaker.
+    pub fn record_success(&self) {
         let mut breaker = self.breaker.borrow_mut();
         if breaker.is_open() {
-            info!(bucket = self.number, "the bucket works again");
+            info!(bucket = self.index, "WAL bucket is available again");
         }
         breaker.succeeded();
-        self.state.works(self.number);
-        self.used_at.set(now());
+        self.shared_state.works(self.index);
+        self.last_used_at.set(now());
     }
 
-    /// It failed, or the way to it.
-    pub(crate) fn fails(&self) {
+    /// Records a store or network failure, which may open the circuit breaker.
+    pub fn record_failure(&self) {
         let mut breaker = self.breaker.borrow_mut();
         let was_open = breaker.is_open();
         breaker.failed(now().as_duration());
         if breaker.is_open() && !was_open {
-            warn!(
-                bucket = self.number,
-                "the bucket does not work: what is written there is replicated by record bytes until it does"
-            );
+            warn!(bucket = self.index, "WAL bucket is unavailable; using direct replication until it recovers");
         }
         if let Some(until) = breaker.open_until() {
-            self.state.fails_until(self.number, until);
+            self.shared_state.fails_until(self.index, until);
         }
     }
 }

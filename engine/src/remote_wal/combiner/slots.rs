@@ -1,70 +1,66 @@
-//! Slots for PUTs, and which of a broker's two streams gets the next one. Pure.
+//! Limits the number of concurrent PUTs and shares it fairly between a broker's two WAL streams (R26).
 //!
-//! Rule: R26. Invariant: both streams together never put more objects at once than there are slots. A free slot is offered first to the
-//! stream that holds fewer, and where both hold as many to the one that did not get the last: so neither waits for more than one object of
-//! the other, and a stream whose objects take long keeps half of the slots at most while the other one wants them.
+//! A free slot is offered first to the stream that holds fewer slots and, on a tie, to the stream that did not get the
+//! previous one. Neither stream therefore waits for more than one upload of the other, and a stream with slow uploads
+//! keeps at most half of the slots while the other has objects to upload. This module performs no I/O.
 
 use std::cell::Cell;
 
-/// One of a broker's streams of objects.
+/// Identifies one of a broker's two WAL streams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Stream {
-    /// Of topics that replicas confirm.
+pub(in crate::remote_wal) enum StreamKind {
+    /// The stream of topics with `remote.wal.ack=replica`.
     Plain,
-    /// Of topics that the bucket confirms.
-    Gapless,
+    /// The stream of topics with `remote.wal.ack=object`.
+    Sequenced,
 }
 
-/// The slots of one broker.
-pub(crate) struct Slots {
-    pub(crate) all: usize,
-    pub(crate) plain: Cell<usize>,
-    pub(crate) gapless: Cell<usize>,
-    pub(crate) last: Cell<Stream>,
+/// Counts the uploads that each stream has in flight.
+pub(in crate::remote_wal) struct PutSlots {
+    capacity: usize,
+    plain: Cell<usize>,
+    sequenced: Cell<usize>,
+    last_acquired_by: Cell<StreamKind>,
 }
 
-impl Slots {
-    /// So many, all free.
-    pub(crate) fn new(all: usize) -> Self {
-        Self { all, plain: Cell::new(0), gapless: Cell::new(0), last: Cell::new(Stream::Plain) }
+impl PutSlots {
+    pub fn new(capacity: usize) -> Self {
+        Self { capacity, plain: Cell::new(0), sequenced: Cell::new(0), last_acquired_by: Cell::new(StreamKind::Plain) }
     }
 
-    /// How many are free.
-    pub(crate) fn free(&self) -> usize {
-        self.all - self.plain.get() - self.gapless.get()
+    pub fn available(&self) -> usize {
+        self.capacity - self.plain.get() - self.sequenced.get()
     }
 
-    /// How many a stream holds.
-    pub(crate) fn held(&self, stream: Stream) -> usize {
-        self.of(stream).get()
+    pub fn in_use(&self, stream: StreamKind) -> usize {
+        self.counter(stream).get()
     }
 
-    /// In which order the streams are offered the next one.
-    pub(crate) fn order(&self) -> [Stream; 2] {
-        let (plain, gapless) = (self.plain.get(), self.gapless.get());
-        if plain < gapless || plain == gapless && self.last.get() == Stream::Gapless {
-            [Stream::Plain, Stream::Gapless]
+    /// Returns the order in which the streams are offered the next slot.
+    pub fn priority_order(&self) -> [StreamKind; 2] {
+        let (plain, sequenced) = (self.plain.get(), self.sequenced.get());
+        if plain < sequenced || plain == sequenced && self.last_acquired_by.get() == StreamKind::Sequenced {
+            [StreamKind::Plain, StreamKind::Sequenced]
         } else {
-            [Stream::Gapless, Stream::Plain]
+            [StreamKind::Sequenced, StreamKind::Plain]
         }
     }
 
-    /// A stream begins to put an object.
-    pub(crate) fn take(&self, stream: Stream) {
-        assert!(self.free() > 0, "no more objects are put than there are slots");
-        self.of(stream).set(self.of(stream).get() + 1);
-        self.last.set(stream);
+    /// Takes a slot. Panics if none is available.
+    pub fn acquire(&self, stream: StreamKind) {
+        assert!(self.available() > 0, "an upload was started without a free PUT slot");
+        self.counter(stream).set(self.counter(stream).get() + 1);
+        self.last_acquired_by.set(stream);
     }
 
-    /// An object is not being put any more.
-    pub(crate) fn give_back(&self, stream: Stream) {
-        self.of(stream).set(self.of(stream).get() - 1);
+    pub fn release(&self, stream: StreamKind) {
+        self.counter(stream).set(self.counter(stream).get() - 1);
     }
 
-    fn of(&self, stream: Stream) -> &Cell<usize> {
+    fn counter(&self, stream: StreamKind) -> &Cell<usize> {
         match stream {
-            Stream::Plain => &self.plain,
-            Stream::Gapless => &self.gapless,
+            StreamKind::Plain => &self.plain,
+            StreamKind::Sequenced => &self.sequenced,
         }
     }
 }
@@ -73,42 +69,42 @@ impl Slots {
 mod tests {
     use super::*;
 
-    /// Both streams want every slot.
-    fn fill(slots: &Slots) {
-        while slots.free() > 0 {
-            slots.take(slots.order()[0]);
+    /// Acquires all free slots, as if both streams had objects to upload.
+    fn fill(slots: &PutSlots) {
+        while slots.available() > 0 {
+            slots.acquire(slots.priority_order()[0]);
         }
     }
 
     #[test]
-    fn streams_that_both_want_the_only_slot_take_turns() {
-        let slots = Slots::new(1);
-        let got: Vec<Stream> = (0..4)
+    fn streams_alternate_on_a_single_slot() {
+        let slots = PutSlots::new(1);
+        let order: Vec<StreamKind> = (0..4)
             .map(|_| {
-                let stream = slots.order()[0];
-                slots.take(stream);
-                slots.give_back(stream);
+                let stream = slots.priority_order()[0];
+                slots.acquire(stream);
+                slots.release(stream);
                 stream
             })
             .collect();
-        assert_eq!(got, [Stream::Gapless, Stream::Plain, Stream::Gapless, Stream::Plain]);
+        assert_eq!(order, [StreamKind::Sequenced, StreamKind::Plain, StreamKind::Sequenced, StreamKind::Plain]);
     }
 
     #[test]
-    fn a_stream_that_took_everything_gives_half_of_it_to_one_that_comes_later() {
-        let slots = Slots::new(4);
-        (0..4).for_each(|_| slots.take(Stream::Gapless));
+    fn stream_holding_all_slots_yields_half_to_the_other() {
+        let slots = PutSlots::new(4);
+        (0..4).for_each(|_| slots.acquire(StreamKind::Sequenced));
         for _ in 0..2 {
-            slots.give_back(Stream::Gapless);
-            assert_eq!(slots.order()[0], Stream::Plain);
+            slots.release(StreamKind::Sequenced);
+            assert_eq!(slots.priority_order()[0], StreamKind::Plain);
             fill(&slots);
         }
-        assert_eq!((slots.held(Stream::Plain), slots.held(Stream::Gapless)), (2, 2));
-        // However quick the objects of one are: the slow ones of the other keep what they have, and get no more.
+        assert_eq!((slots.in_use(StreamKind::Plain), slots.in_use(StreamKind::Sequenced)), (2, 2));
+        // The split stays even when only one stream completes its uploads.
         for _ in 0..10 {
-            slots.give_back(Stream::Plain);
+            slots.release(StreamKind::Plain);
             fill(&slots);
-            assert_eq!((slots.held(Stream::Plain), slots.held(Stream::Gapless)), (2, 2));
+            assert_eq!((slots.in_use(StreamKind::Plain), slots.in_use(StreamKind::Sequenced)), (2, 2));
         }
     }
 }

@@ -1,129 +1,94 @@
-//! Deletion of combined objects by age (R22, `replica` mode: an object is never the only copy).
+//! Deletes the objects of plain WAL streams after `remote.wal.retention.ms` (R22).
 //!
-//! Path: age marks of the running stream → delete requests; then, page by page, what older registrations of this broker
-//! left, and at one broker what those left that are gone (R23). What was deleted is told to the metadata topic (R24). A late reader gets bytes from its leader.
+//! With `remote.wal.ack=replica` an object is never the only copy of its records, and a follower that needs a deleted
+//! object falls back to direct replication. The keys of the open stream are known without listing the bucket. Orphaned
+//! objects, which come from earlier registrations or from inactive brokers (R23), are found by an occasional listing.
 
-use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{now, sleep};
+use sakia_io::{Backoff, sleep};
+use sakia_remote::ObjectKey;
 use sakia_remote::garbage::Deletion;
-use sakia_remote::key::StreamId;
 use sakia_remote::store::label::written_ms;
-use sakia_remote::{ObjectKey, StoreError};
-use tracing::warn;
 
+use super::{GcError, WalGc};
 use crate::remote_wal::combiner::bucket::Bucket;
-use crate::remote_wal::combiner::{Combiner, Matter};
-use crate::remote_wal::messages::{Announced, Announcement};
+use crate::remote_wal::combiner::plain_stream::monotonic_ms;
 
-/// How often the age marks are looked at; a small part of any sensible retention.
-const LOOK: Duration = Duration::from_millis(500);
+/// The interval between checks for expired objects. It is a small fraction of any sensible retention time.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The same while nothing can be deleted: that may be so until somebody gives the right to, and doubles up to here.
-const LOOK_MAX: Duration = Duration::from_secs(10);
+/// The longest interval while deletes fail, which they may do until an operator grants the permission.
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// Looks between two listings of what is left over: each listing is billed.
-const LOOKS_PER_LISTING: u32 = 1200;
+/// The number of checks between two searches for orphaned objects. They are rare because LIST requests cost money.
+const CHECKS_PER_LISTING: u32 = 1200;
 
-/// The clock by which a broker's own objects grow old: nobody sets it.
-pub(crate) fn passed_ms() -> i64 {
-    i64::try_from(now().as_duration().as_millis()).expect("no machine runs for so long")
-}
-
-impl Combiner {
-    /// Deletes what is old, for ever.
-    pub(crate) async fn sweep(self: Rc<Self>) {
-        let mut looks: u32 = 0;
-        let mut pause = LOOK;
-        // Where the listing of each bucket goes on.
-        let mut afters: Vec<Option<ObjectKey>> = vec![None; self.buckets.len()];
+impl WalGc {
+    pub(super) async fn run_expiration_loop(self: Rc<Self>) {
+        let mut checks: u32 = 0;
+        let mut backoff = Backoff::new(CHECK_INTERVAL, RETRY_BACKOFF_MAX);
+        // For each bucket, the key after which an unfinished listing continues.
+        let mut cursors: Vec<Option<ObjectKey>> = vec![None; self.context.buckets.len()];
         loop {
-            sleep(pause).await;
-            pause = match self.sweep_own().await {
-                Ok(()) => LOOK,
-                Err(error) => {
-                    self.tell_old_stay(&error);
-                    (pause * 2).min(LOOK_MAX)
-                }
-            };
-            for (bucket, after) in self.buckets.iter().zip(&mut afters) {
-                if looks.is_multiple_of(LOOKS_PER_LISTING) || after.is_some() {
-                    *after = self.sweep_leftovers(bucket, after.take()).await;
+            sleep(backoff.next_delay()).await;
+            match self.delete_expired().await {
+                Ok(()) => backoff.reset(),
+                Err(error) => self.log_failure(&error),
+            }
+            for (bucket, cursor) in self.context.buckets.iter().zip(&mut cursors) {
+                if checks.is_multiple_of(CHECKS_PER_LISTING) || cursor.is_some() {
+                    match self.delete_orphans(bucket, cursor.take()).await {
+                        Ok(next) => *cursor = next,
+                        Err(error) => self.log_failure(&error),
+                    }
                 }
             }
-            looks = looks.wrapping_add(1);
+            checks = checks.wrapping_add(1);
         }
     }
 
-    async fn sweep_own(&self) -> Result<(), StoreError> {
-        while let Some((bucket, deletion)) = self.due() {
-            bucket.sweep.delete(deletion.keys.clone()).await?;
-            self.announce_swept(&bucket, &deletion.keys);
-            if let Some(open) = self.open.borrow_mut().as_mut() {
-                open.garbage.deleted(&deletion);
-            }
+    /// Deletes the expired objects of the open stream.
+    async fn delete_expired(&self) -> Result<(), GcError> {
+        while let Some((bucket, deletion)) = self.next_expired() {
+            self.delete_keys(&bucket, &deletion.keys).await?;
+            self.plain.with_gc_planner(|_, planner| planner.deleted(&deletion));
         }
         Ok(())
     }
 
-    fn due(&self) -> Option<(Rc<Bucket>, Deletion)> {
-        let open = self.open.borrow();
-        let open = open.as_ref()?;
-        Some((open.bucket.clone(), open.garbage.due(passed_ms())?))
+    fn next_expired(&self) -> Option<(Rc<Bucket>, Deletion)> {
+        self.plain.with_gc_planner(|bucket, planner| Some((bucket.clone(), planner.due(monotonic_ms())?)))?
     }
 
-    /// One page of a listing; gives the name after which to go on.
-    async fn sweep_leftovers(&self, bucket: &Bucket, after: Option<ObjectKey>) -> Option<ObjectKey> {
-        let prefix = self.open.borrow().as_ref()?.garbage.sweep_prefix(&self.active.borrow());
-        let page = match bucket.sweep.list(&prefix, after.as_ref()).await {
-            Ok(page) => page,
-            Err(error) => {
-                self.tell_old_stay(&error);
-                return None;
-            }
-        };
+    /// Deletes the expired orphans on one page of the listing. Returns the key after which the listing continues, or
+    /// `None` if it is finished.
+    async fn delete_orphans(&self, bucket: &Bucket, after: Option<ObjectKey>) -> Result<Option<ObjectKey>, GcError> {
+        let active = &self.active_brokers;
+        let prefix = self.plain.with_gc_planner(|_, planner| planner.sweep_prefix(&active.borrow()));
+        let Some(prefix) = prefix else { return Ok(None) };
+        let page = bucket.gc_store.list(&prefix, after.as_ref()).await?;
         if page.objects.is_empty() {
-            return None;
+            return Ok(None);
         }
-        let now_ms = match written_ms(&*bucket.sweep, &self.space()?).await {
-            Ok(written) => written?,
-            Err(error) => {
-                self.tell_old_stay(&error);
-                return None;
-            }
-        };
-        let sweep = self.open.borrow().as_ref()?.garbage.sweep(&page, &self.active.borrow(), now_ms);
-        if !sweep.keys.is_empty() {
-            if let Err(error) = bucket.sweep.delete(sweep.keys.clone()).await {
-                self.tell_old_stay(&error);
-                return None;
-            }
-            self.announce_swept(bucket, &sweep.keys);
+        let Some(space) = self.context.space() else { return Ok(None) };
+        let Some(now_ms) = written_ms(&*bucket.gc_store, &space).await? else { return Ok(None) };
+        let orphans = self.plain.with_gc_planner(|_, planner| planner.sweep(&page, &active.borrow(), now_ms));
+        let Some(orphans) = orphans else { return Ok(None) };
+        if !orphans.keys.is_empty() {
+            self.delete_keys(bucket, &orphans.keys).await?;
         }
-        sweep.next_after
+        Ok(orphans.next_after)
     }
 
-    /// Whoever withdraws the right to delete pays for every object until somebody reads this.
-    pub(crate) fn tell_old_stay(&self, why: &dyn Display) {
-        if let Some(times) = self.quiet.more(Matter::Old, 1, now().as_duration()) {
-            warn!(times, "old objects could not be deleted, trying again later: {why}");
+    /// Deletes objects and reports them to the metadata topic. Keys whose upload failed are reported too; a reader of
+    /// the topic can tell them apart, because they have no creation record.
+    async fn delete_keys(&self, bucket: &Bucket, keys: &[ObjectKey]) -> Result<(), GcError> {
+        bucket.gc_store.delete(keys.to_vec()).await?;
+        if let Some(space) = self.context.space() {
+            self.report_deleted(bucket, keys.iter().filter_map(|key| space.parse_wal_object(key)));
         }
-    }
-
-    /// Names between two that were written may never have been: whoever reads the topic knows which were.
-    fn announce_swept(&self, bucket: &Bucket, keys: &[ObjectKey]) {
-        let Some(space) = self.space() else { return };
-        self.announce_deleted(bucket, keys.iter().filter_map(|key| space.parse_wal_object(key)));
-    }
-
-    /// Tells the metadata topic that objects are gone, each by its stream and sequence.
-    pub(crate) fn announce_deleted(&self, bucket: &Bucket, objects: impl Iterator<Item = (StreamId, u64)>) {
-        let objects = objects.map(|(stream, sequence)| {
-            let (bucket, broker_epoch) = (bucket.number, stream.broker_epoch);
-            Announcement { bucket, broker_epoch, sequence, what: Announced::Deleted }
-        });
-        self.tell_metadata_topic(objects.collect());
+        Ok(())
     }
 }

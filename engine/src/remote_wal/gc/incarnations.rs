@@ -1,13 +1,13 @@
-//! What earlier incarnations of the cluster left in its buckets, and others under the same prefix that are over (R23).
+//! Deletes the objects that other incarnations of the cluster have left under its prefix (R23).
 //!
-//! Path: every hour the labels of all incarnations that somebody here may still need are written again → one broker looks for others, and
-//! deletes what lies beside a label that nobody has written for long.
+//! A controller that is restored from an old backup or formatted again starts a new incarnation. The previous
+//! incarnation's objects may still be needed: WAL epochs may refer to them, or a broker's log directory may hold newer
+//! data that awaits an operator's decision. Every broker therefore periodically rewrites the label of each incarnation
+//! that it may need. A different cluster that uses the same prefix by mistake renews its own labels in the same way.
 //!
-//! A controller that was restored from an old copy, or set up anew, begins an incarnation and does not know what lies in the one before
-//! it. Its runs may; so may a folder that has seen more than the controller, and keeps what it holds for a person to decide. Another cluster that
-//! uses this prefix by mistake renews its own labels.
-//! Invariant: objects that replicas confirm are never the only copy, so they go a day after the newest of them; what may be, goes a week after
-//! anybody has renewed its label, as folders do that the cluster does not know. Both by the bucket's clock.
+//! The elected collector deletes the objects of other incarnations, measuring all ages by the store's clock:
+//! - Objects of plain streams are never the only copy. They are deleted one day after the newest of them was written.
+//! - Objects of sequenced streams may be the only copy. They are deleted one week after the label was last renewed.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -16,139 +16,154 @@ use std::time::Duration;
 use sakia_io::{oneshot, sleep};
 use sakia_protocol::ids::Uuid;
 use sakia_remote::ObjectKey;
-use sakia_remote::garbage::cleaner;
 use sakia_remote::key::{KeySpace, root_of};
 use sakia_remote::store::label::{Disagreement, agree, renew, written_ms};
 use sakia_remote::store::pages::{Pages, delete_all, is_older};
 use sakia_remote::store::{ObjectStore, StoreError};
 use tracing::{debug, info};
 
-use crate::remote_wal::combiner::Combiner;
+use super::WalGc;
 use crate::remote_wal::combiner::bucket::Bucket;
+use crate::remote_wal::combiner::context::CombinerContext;
 use crate::remote_wal::messages::RemoteWalMessage;
-use crate::remote_wal::object_ack::recovery::INITIAL_RETRY_BACKOFF as OPENING_RETRY;
 
-/// How long objects that alone may hold something stay after the label beside them was renewed for the last time: as folders that the
-/// cluster does not know, so that a person may see what was lost.
+/// How long objects that may be the only copy of their records are kept after their label was last renewed. Stray
+/// partition directories are kept equally long, so that an operator can inspect what was lost.
 pub const FORGOTTEN_KEPT: Duration = Duration::from_hours(7 * 24);
 
-/// How long objects that replicas confirm stay after the newest one of an incarnation that nobody here needs.
-const LEFT_OBJECTS_KEPT: Duration = Duration::from_hours(24);
+/// How long the plain streams of another incarnation are kept after their newest object was written.
+const PLAIN_STREAM_RETENTION: Duration = Duration::from_hours(24);
 
-/// How often brokers renew the labels of incarnations that they may need, and look for others. At `remote.wal.retention.ms` if that is
-/// less.
-const INCARNATIONS_EVERY: Duration = Duration::from_hours(1);
+/// The interval between passes, unless `remote.wal.retention.ms` is shorter.
+const PASS_INTERVAL: Duration = Duration::from_hours(1);
 
-/// Whether incarnations are looked for that nobody needs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Looks {
-    Wait,
-    Now,
+/// The interval at which the task checks whether the broker has registered.
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The incarnations whose objects this cluster may read.
+struct LiveIncarnations {
+    current: Uuid,
+    /// Includes `current`.
+    all: BTreeSet<Uuid>,
 }
 
-/// What somebody here may still ask for in another incarnation.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Need {
-    Nothing,
-    /// What may be the only copy.
-    Gapless,
-}
-
-impl Combiner {
-    /// Looks after incarnations, for ever.
-    pub(crate) async fn tend_incarnations(self: Rc<Self>) {
-        let every = INCARNATIONS_EVERY.min(self.settings.wal.retention);
-        // A cluster that stood still for long comes back broker by broker: each of them may need something.
-        let mut looks = Looks::Wait;
-        loop {
-            let Some((own, needed)) = self.needed_incarnations().await else {
-                sleep(OPENING_RETRY).await;
-                continue;
-            };
-            for bucket in &self.buckets {
-                if let Err(why) = self.tend_in(bucket, own, &needed, looks).await {
-                    debug!(bucket = bucket.number, "what earlier incarnations left stays, trying again later: {why}");
-                }
+/// Periodically renews the labels of live incarnations and deletes the expired objects of other incarnations.
+pub(super) async fn run(gc: Rc<WalGc>) {
+    let context = &gc.context;
+    let interval = PASS_INTERVAL.min(context.config.wal.retention);
+    // The first pass deletes nothing. After a long outage the brokers return one by one, and each needs time to renew
+    // the labels that it depends on.
+    let mut may_delete = false;
+    loop {
+        let Some(live) = live_incarnations(context).await else {
+            sleep(REGISTRATION_POLL_INTERVAL).await;
+            continue;
+        };
+        for bucket in &context.buckets {
+            let mut result = renew_labels(context, bucket, &live).await;
+            if result.is_ok() && may_delete && gc.is_elected_collector(&context.space_of(live.current)) {
+                result = collect_other_incarnations(context, bucket, &live).await.map_err(Disagreement::Store);
             }
-            looks = Looks::Now;
-            sleep(every).await;
-        }
-    }
-
-    /// The present incarnation, and all whose objects somebody here may ask for. `None` before this broker is registered.
-    async fn needed_incarnations(&self) -> Option<(Uuid, BTreeSet<Uuid>)> {
-        let own = self.incarnation.get()?;
-        let (reply, answer) = oneshot();
-        self.shards[0].send(RemoteWalMessage::Incarnations { reply }).await.ok()?;
-        let mut needed = answer.await?;
-        needed.extend(self.remembered.get());
-        needed.insert(own);
-        Some((own, needed))
-    }
-
-    async fn tend_in(&self, bucket: &Bucket, own: Uuid, needed: &BTreeSet<Uuid>, looks: Looks) -> Result<(), String> {
-        let (store, own_space) = (&*bucket.sweep, self.space_of(own));
-        agree(store, &own_space, bucket.number).await.map_err(|why| why.to_string())?;
-        for incarnation in needed {
-            match renew(store, &self.space_of(*incarnation), bucket.number).await {
-                // It has nothing here.
-                Ok(()) | Err(Disagreement::Unwritten { .. }) => {}
-                Err(why) => return Err(why.to_string()),
+            if let Err(error) = result {
+                debug!(bucket = bucket.index, %error, "failed to clean up earlier cluster incarnations; retrying later");
             }
         }
-        if looks == Looks::Wait || cleaner(&own_space, &self.active.borrow()) != Some(self.settings.node_id) {
-            return Ok(());
-        }
-        let others = others_in(store, &root_of(&self.prefix), own).await.map_err(|error| error.to_string())?;
-        if others.is_empty() {
-            return Ok(());
-        }
-        // It was written just now.
-        let written = written_ms(store, &own_space).await.map_err(|error| error.to_string())?;
-        let Some(now_ms) = written else { return Ok(()) };
-        for other in others {
-            let need = if needed.contains(&other) { Need::Gapless } else { Need::Nothing };
-            let cleaned = clean(store, &self.space_of(other), need, now_ms).await;
-            if cleaned.map_err(|error| error.to_string())? > 0 {
-                info!(bucket = bucket.number, incarnation = %other, "deleted what nobody needs of an earlier incarnation");
-            }
-        }
-        Ok(())
+        may_delete = true;
+        sleep(interval).await;
     }
 }
 
-/// Incarnations that have something in a bucket, but for the present one. What is no incarnation is passed over.
-async fn others_in(store: &dyn ObjectStore, root: &str, own: Uuid) -> Result<BTreeSet<Uuid>, StoreError> {
-    let folder = |key: &ObjectKey| Some(key.as_str().strip_prefix(root)?.split_once('/')?.0.to_owned());
+/// Returns `None` if the broker is not registered yet or is shutting down.
+async fn live_incarnations(context: &CombinerContext) -> Option<LiveIncarnations> {
+    let current = context.registration()?.incarnation;
+    let (reply, response) = oneshot();
+    context.shards[0].send(RemoteWalMessage::Incarnations { reply }).await.ok()?;
+    let mut all = response.await?;
+    all.extend(context.registration()?.previous_incarnation);
+    all.insert(current);
+    Some(LiveIncarnations { current, all })
+}
+
+async fn renew_labels(context: &CombinerContext, bucket: &Bucket, live: &LiveIncarnations) -> Result<(), Disagreement> {
+    let store = &*bucket.gc_store;
+    agree(store, &context.space_of(live.current), bucket.index).await?;
+    for incarnation in &live.all {
+        match renew(store, &context.space_of(*incarnation), bucket.index).await {
+            // An incarnation without a label has never written to this bucket.
+            Ok(()) | Err(Disagreement::Unwritten { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the expired objects of all other incarnations in one bucket. The labels must have just been renewed.
+async fn collect_other_incarnations(
+    context: &CombinerContext,
+    bucket: &Bucket,
+    live: &LiveIncarnations,
+) -> Result<(), StoreError> {
+    let store = &*bucket.gc_store;
+    let others = list_other_incarnations(store, &root_of(&context.prefix), live.current).await?;
+    if others.is_empty() {
+        return Ok(());
+    }
+    // The modification time of the renewed label is the store's current time.
+    let Some(now_ms) = written_ms(store, &context.space_of(live.current)).await? else { return Ok(()) };
+    for incarnation in others {
+        let space = context.space_of(incarnation);
+        let mut objects = delete_plain_streams(store, &space, now_ms).await?;
+        if !live.all.contains(&incarnation) {
+            objects += delete_sequenced_streams(store, &space, now_ms).await?;
+        }
+        if objects > 0 {
+            info!(bucket = bucket.index, %incarnation, objects, "deleted WAL objects of an earlier cluster incarnation");
+        }
+    }
+    Ok(())
+}
+
+/// Returns the incarnations other than `current` that have objects below `root`. Keys that do not start with an
+/// incarnation ID are ignored.
+async fn list_other_incarnations(
+    store: &dyn ObjectStore,
+    root: &str,
+    current: Uuid,
+) -> Result<BTreeSet<Uuid>, StoreError> {
+    let dir = |key: &ObjectKey| Some(key.as_str().strip_prefix(root)?.split_once('/')?.0.to_owned());
     let incarnation =
-        |key: &ObjectKey| folder(key).and_then(|name| Uuid::parse(&name).filter(|id| id.to_string() == name));
+        |key: &ObjectKey| dir(key).and_then(|name| Uuid::parse(&name).filter(|id| id.to_string() == name));
     let mut others = BTreeSet::new();
     let mut pages = Pages::new(store, root);
     while let Some(page) = pages.next().await? {
-        let found = page.iter().filter_map(|object| incarnation(&object.key));
-        others.extend(found.filter(|found| *found != own));
-        // There may be thousands of pages of one.
-        if let Some(name) = page.last().and_then(|last| folder(&last.key)) {
+        others.extend(page.iter().filter_map(|object| incarnation(&object.key)).filter(|id| *id != current));
+        // Skip the rest of the last incarnation, which may have thousands of pages.
+        if let Some(name) = page.last().and_then(|last| dir(&last.key)) {
             pages.skip_to(ObjectKey::past(&format!("{root}{name}/")));
         }
     }
     Ok(others)
 }
 
-/// Deletes what is over of another incarnation. Gives how many objects.
-async fn clean(store: &dyn ObjectStore, other: &KeySpace, need: Need, now_ms: i64) -> Result<usize, StoreError> {
-    let (wal, gapless, label) = (other.wal_prefix(), other.gapless_root(), other.label().to_string());
-    let before = |kept: Duration| now_ms - i64::try_from(kept.as_millis()).expect("some days");
-    let mut deleted = 0;
-    if is_older(store, &wal, before(LEFT_OBJECTS_KEPT)).await? {
-        deleted += delete_all(store, &wal).await?;
+/// Deletes an incarnation's plain streams if they have expired. Returns the number of deleted objects.
+async fn delete_plain_streams(store: &dyn ObjectStore, space: &KeySpace, now_ms: i64) -> Result<usize, StoreError> {
+    let prefix = space.wal_prefix();
+    if !is_older(store, &prefix, cutoff_ms(now_ms, PLAIN_STREAM_RETENTION)).await? {
+        return Ok(0);
     }
-    // The label is looked at last: it is renewed by whoever comes back.
-    if need == Need::Nothing
-        && is_older(store, &gapless, before(FORGOTTEN_KEPT)).await?
-        && is_older(store, &label, before(FORGOTTEN_KEPT)).await?
-    {
-        deleted += delete_all(store, &gapless).await? + delete_all(store, &label).await?;
+    delete_all(store, &prefix).await
+}
+
+/// Deletes an incarnation's sequenced streams and its label if both have expired. Returns the number of deleted objects.
+async fn delete_sequenced_streams(store: &dyn ObjectStore, space: &KeySpace, now_ms: i64) -> Result<usize, StoreError> {
+    let (streams, label, cutoff) = (space.gapless_root(), space.label().to_string(), cutoff_ms(now_ms, FORGOTTEN_KEPT));
+    // The label is checked last, because a broker that returns in the meantime renews it.
+    if !is_older(store, &streams, cutoff).await? || !is_older(store, &label, cutoff).await? {
+        return Ok(0);
     }
-    Ok(deleted)
+    Ok(delete_all(store, &streams).await? + delete_all(store, &label).await?)
+}
+
+fn cutoff_ms(now_ms: i64, retention: Duration) -> i64 {
+    now_ms - i64::try_from(retention.as_millis()).expect("the retention is a few days")
 }

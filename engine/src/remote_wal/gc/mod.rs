@@ -1,6 +1,100 @@
 //! Garbage collection of WAL objects.
+//!
+//! - `by_age` deletes the objects of plain streams after `remote.wal.retention.ms`.
+//! - `sequenced` writes checkpoints of the sequenced stream, and deletes its objects once no partition needs them.
+//! - `incarnations` deletes the objects of earlier incarnations of the cluster.
+//! - `shard_queries` runs on the shards and tells the collector which objects are still needed.
+//!
+//! Every broker deletes its own objects. One active broker, the elected collector, also deletes those of inactive
+//! brokers and of other incarnations (R23).
 
-pub mod by_age;
+mod by_age;
 pub mod incarnations;
-pub mod sequenced;
+mod sequenced;
 pub mod shard_queries;
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use sakia_io::{Class, LogRateLimiter, Task, now, spawn};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::BrokerId;
+use sakia_remote::garbage::cleaner;
+use sakia_remote::key::{KeySpace, StreamId};
+use sakia_remote::{ObjectKey, StoreError};
+use tracing::warn;
+
+use super::combiner::bucket::Bucket;
+use super::combiner::context::CombinerContext;
+use super::combiner::plain_stream::PlainStream;
+use super::object_ack::stream::SequencedStream;
+use super::recovery::reader::HeadReadError;
+use crate::remote_wal::messages::{Announced, Announcement};
+
+/// The reason why a garbage collection pass stopped early. The next pass tries again.
+#[derive(Debug, thiserror::Error)]
+enum GcError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("failed to read {key}: {error}")]
+    Head { key: ObjectKey, error: HeadReadError },
+    #[error("failed to advance the stream floor on the controller: {}", .0.name())]
+    FloorRejected(ErrorCode),
+    #[error("the broker is shutting down")]
+    ShuttingDown,
+}
+
+/// The state that the garbage collection tasks on the combiner thread share.
+pub(super) struct WalGc {
+    context: Rc<CombinerContext>,
+    plain: Rc<PlainStream>,
+    sequenced: Rc<SequencedStream>,
+    /// The brokers that are currently active, and therefore delete their own objects.
+    active_brokers: RefCell<BTreeSet<BrokerId>>,
+    failure_log: LogRateLimiter,
+}
+
+impl WalGc {
+    pub fn new(context: Rc<CombinerContext>, plain: Rc<PlainStream>, sequenced: Rc<SequencedStream>) -> Rc<Self> {
+        let (active_brokers, failure_log) = (RefCell::default(), LogRateLimiter::default());
+        Rc::new(Self { context, plain, sequenced, active_brokers, failure_log })
+    }
+
+    /// Spawns the garbage collection tasks. They run until the handles are dropped.
+    pub fn spawn_tasks(self: &Rc<Self>) -> Vec<Task<()>> {
+        vec![
+            spawn(Class::Background, self.clone().run_expiration_loop()),
+            spawn(Class::Background, self.clone().run_open_stream_loop()),
+            spawn(Class::Background, self.clone().run_closed_streams_loop()),
+            spawn(Class::Background, incarnations::run(self.clone())),
+        ]
+    }
+
+    pub fn set_active_brokers(&self, brokers: BTreeSet<BrokerId>) {
+        *self.active_brokers.borrow_mut() = brokers;
+    }
+
+    /// Returns whether this broker is responsible for the objects of inactive brokers and other incarnations (R23).
+    fn is_elected_collector(&self, space: &KeySpace) -> bool {
+        cleaner(space, &self.active_brokers.borrow()) == Some(self.context.config.node_id)
+    }
+
+    /// Warns about a failed pass. Storage costs grow for as long as deletes fail, for example for lack of a permission.
+    fn log_failure(&self, error: &GcError) {
+        if let Some(failures) = self.failure_log.record(1, now().as_duration()) {
+            warn!(failures, %error, "failed to delete old WAL objects; retrying later");
+        }
+    }
+
+    /// Sends a WAL metadata record for each deleted object, given by its stream and sequence number (R24).
+    fn report_deleted(&self, bucket: &Bucket, objects: impl Iterator<Item = (StreamId, u64)>) {
+        let records = objects.map(|(stream, sequence)| Announcement {
+            bucket: bucket.index,
+            broker_epoch: stream.broker_epoch,
+            sequence,
+            what: Announced::Deleted,
+        });
+        self.context.send_metadata_records(records.collect());
+    }
+}

@@ -1,13 +1,17 @@
-//! Checkpoints of gapless streams, and the deletion of their oldest objects (R16, R21, R22).
+//! Writes checkpoints of the sequenced WAL stream and deletes objects that are no longer needed (R16, R21, R22).
 //!
-//! Path: every so often: shards say how logs stand → a checkpoint of that and of what was published → the heads of the oldest objects →
-//! owner shards say whether anybody still asks for their slices → the controller is told the new floor → delete. Beside that, more seldom,
-//! what earlier processes left.
+//! For the open stream, a task periodically collects the log states from the shards and writes a checkpoint. It then
+//! reads the heads of the oldest objects, asks the shards whether their slices are still needed, commits the new stream
+//! floor on the controller, and deletes the objects below it. A second, slower task cleans up the closed streams of
+//! earlier registrations and of inactive brokers.
 //!
-//! Invariant: objects go in their order, so only the beginning of a stream is ever missing. Nothing is deleted at or above the floor
-//! that the controller has, nor what no checkpoint covers: whoever seals and reads the stream finds its end in any case.
+//! # Invariants
+//! - Objects are deleted in order, so only a prefix of a stream is ever missing.
+//! - An object of the open stream is deleted only if a checkpoint covers it and it is below the floor that the
+//!   controller has committed. A broker that seals the stream can therefore always find its end.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -15,7 +19,6 @@ use sakia_io::{Class, now, oneshot, sleep, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::PartitionKey;
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::garbage::cleaner;
 use sakia_remote::key::{GAPLESS, KeySpace, StreamId};
 use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_NAMES_MAX};
 use sakia_remote::seal::SEAL_LENGTH;
@@ -24,306 +27,314 @@ use sakia_remote::store::{CreateOnly, ListedObject, Listing, Put};
 use sakia_remote::stream_checkpoint::encode;
 use sakia_remote::{ObjectKey, StoreError};
 
+use super::{GcError, WalGc};
 use crate::cluster::messages::ControlMessage;
 use crate::placement::Placement;
-use crate::remote_wal::combiner::Combiner;
 use crate::remote_wal::combiner::bucket::Bucket;
 use crate::remote_wal::messages::{RemoteWalMessage, StoredSlices, ToldLogs};
-use crate::remote_wal::object_ack::stream::{GaplessStream, Old};
-use crate::remote_wal::recovery::wal_scan::{SEARCH_HEADS_AT_ONCE, SEARCH_LIMIT, Unread};
+use crate::remote_wal::object_ack::stream::StreamLocation;
+use crate::remote_wal::recovery::reader::{CONCURRENT_HEAD_READS, HeadReadError, READ_TIMEOUT, read_object_head};
 
-/// How long a seal stands after everything else of its stream was deleted: a writer that stood still for longer must find its
-/// registration gone before it finds the place free.
-const SEALS_KEPT: Duration = Duration::from_hours(24);
+/// The minimum age at which the seals of an otherwise empty stream are deleted. A writer that was paused for longer must
+/// learn that its registration has ended before it finds the sealed position free.
+const SEAL_RETENTION: Duration = Duration::from_hours(24);
 
-/// How often what earlier processes left of gapless streams is looked at: each listing is billed. As often as checkpoints are written while whole
-/// pages of it are deleted.
-const LEFT_STREAMS_EVERY: Duration = Duration::from_mins(10);
+/// The interval between passes over closed streams. It is long because LIST requests cost money. While a pass deletes
+/// whole pages of objects, the next one follows after [`CHECKPOINT_INTERVAL`].
+const CLOSED_STREAMS_INTERVAL: Duration = Duration::from_mins(10);
 
-/// How often a gapless stream gets a checkpoint, and its oldest objects are looked at. Whoever opens a run reads all objects that came
-/// after the last one.
-const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
+/// The interval between checkpoints of the open stream, each of which is followed by a deletion pass. A new leader has
+/// to read all objects that were written after the last checkpoint.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What came of a look at streams that earlier processes left.
+/// The outcome of one pass over all closed streams.
 #[derive(Default)]
-struct Looked {
-    /// Most objects that went from one of them.
-    gone_max: usize,
-    /// What failed first.
-    failed: Option<String>,
+struct PassSummary {
+    /// The largest number of objects that were deleted from a single stream.
+    deleted_max: usize,
+    first_error: Option<GcError>,
 }
 
-impl Looked {
-    fn note(&mut self, gone: Result<usize, String>) {
-        match gone {
-            Ok(count) => self.gone_max = self.gone_max.max(count),
-            Err(why) => self.failed = self.failed.take().or(Some(why)),
+impl PassSummary {
+    fn record(&mut self, deleted: Result<usize, GcError>) {
+        match deleted {
+            Ok(count) => self.deleted_max = self.deleted_max.max(count),
+            Err(error) => self.first_error = self.first_error.take().or(Some(error)),
         }
     }
 }
 
-impl Combiner {
-    /// Looks after the stream that is written here, for ever.
-    pub(crate) async fn collect_for_ever(self: Rc<Self>) {
-        // Whoever has objects deleted soon has these looked at as often.
-        let every = CHECKPOINT_EVERY.min(self.settings.wal.retention / 2);
+impl WalGc {
+    /// Periodically checkpoints the stream that this broker is writing and deletes its oldest objects.
+    pub(super) async fn run_open_stream_loop(self: Rc<Self>) {
+        // A short retention time needs equally frequent passes.
+        let interval = CHECKPOINT_INTERVAL.min(self.context.config.wal.retention / 2);
         loop {
-            sleep(every).await;
-            let mut done = self.write_checkpoint().await;
-            let began = now();
-            while let (Ok(()), Some(old)) = (&done, self.gapless.old()) {
-                match self.collect_oldest(old).await {
-                    Ok(count) if count > 0 && now() - began < every => {}
-                    // The next checkpoint is due, however much is left: whoever takes over reads all that came after the last one.
-                    Ok(_) => break,
-                    Err(why) => done = Err(why),
-                }
-            }
-            if let Err(why) = done {
-                self.tell_old_stay(&why);
+            sleep(interval).await;
+            if let Err(error) = self.checkpoint_and_collect(interval).await {
+                self.log_failure(&error);
             }
         }
     }
 
-    /// Looks after streams that earlier processes left, for ever. No checkpoint waits for them: there may be many, each with a page to be read.
-    pub(crate) async fn collect_left_for_ever(self: Rc<Self>) {
-        let every = LEFT_STREAMS_EVERY.min(self.settings.wal.retention);
-        let mut pause = every;
+    /// Periodically cleans up closed streams. This is a separate task so that it cannot delay checkpoints: there may be
+    /// many such streams, each with a page of heads to read.
+    pub(super) async fn run_closed_streams_loop(self: Rc<Self>) {
+        let interval = CLOSED_STREAMS_INTERVAL.min(self.context.config.wal.retention);
+        let mut delay = interval;
         loop {
-            sleep(pause).await;
-            self.forget_deleted().await;
-            let Looked { gone_max, failed } = self.collect_left().await;
-            // Behind a whole page there may be another one.
-            pause = if gone_max < LIST_NAMES_MAX { every } else { every.min(CHECKPOINT_EVERY) };
-            if let Some(why) = failed {
-                self.tell_old_stay(&why);
+            sleep(delay).await;
+            self.remove_deleted_partitions().await;
+            let PassSummary { deleted_max, first_error } = self.collect_closed_streams().await;
+            // A full page may be followed by another one.
+            delay = if deleted_max < LIST_NAMES_MAX { interval } else { interval.min(CHECKPOINT_INTERVAL) };
+            if let Some(error) = first_error {
+                self.log_failure(&error);
             }
         }
     }
 
-    /// Owner shards say how logs stand that whoever leads next may not have.
-    async fn ask_how_logs_stand(&self) {
-        let mut told = ToldLogs::new();
-        for shard in self.shards.iter() {
-            let (reply, answer) = oneshot();
-            let asked = shard.send(RemoteWalMessage::LogStates { reply }).await;
-            let answered = if asked.is_ok() { answer.await } else { None };
-            // A shard that has ended says nothing of its logs: the broker is stopping.
-            let Some(logs) = answered else { return };
-            told.extend(logs);
-        }
-        self.gapless.logs_stand(told);
-    }
-
-    /// Checkpoints say nothing more of topics that were deleted. Only owner shards are asked: they knew what they led, and another may not have
-    /// heard of a new topic yet.
-    async fn forget_deleted(&self) {
-        for (shard, partitions) in self.by_owner(self.gapless.partitions(), |key| *key) {
-            let (reply, answer) = oneshot();
-            if self.shards[shard].send(RemoteWalMessage::Deleted { partitions, reply }).await.is_ok() {
-                // A shard that has ended says nothing: the broker is stopping.
-                self.gapless.forget(&answer.await.unwrap_or_default());
+    /// Writes a checkpoint, then deletes objects until `interval` has passed and the next checkpoint is due.
+    async fn checkpoint_and_collect(&self, interval: Duration) -> Result<(), GcError> {
+        self.write_checkpoint().await?;
+        let started_at = now();
+        while let Some((stream, numbers)) = self.sequenced.deletion_candidates() {
+            if self.collect_oldest(&stream, numbers).await? == 0 || now() - started_at >= interval {
+                break;
             }
-        }
-    }
-
-    /// What is about partitions, by the number of the shard that owns them.
-    fn by_owner<T>(&self, rows: Vec<T>, key: impl Fn(&T) -> PartitionKey) -> BTreeMap<usize, Vec<T>> {
-        let placement = Placement::new(self.shards.len());
-        let mut by_shard: BTreeMap<usize, Vec<T>> = BTreeMap::new();
-        for row in rows {
-            by_shard.entry(placement.owner(&key(&row)).index()).or_default().push(row);
-        }
-        by_shard
-    }
-
-    async fn write_checkpoint(&self) -> Result<(), String> {
-        if !self.gapless.is_checkpoint_due() {
-            return Ok(());
-        }
-        self.ask_how_logs_stand().await;
-        let Some(due) = self.gapless.due_checkpoint() else { return Ok(()) };
-        let GaplessStream { bucket, space, id } = due.stream;
-        let key = space.checkpoint(id, due.covers);
-        let put = Put { key, parts: vec![encode(&due.says)], create_only: CreateOnly::Yes };
-        match bucket.sweep.put(put).await {
-            // It stands since an attempt whose answer was lost, and what it says is as true.
-            Ok(()) | Err(StoreError::Exists) => self.gapless.covered(id, due.covers),
-            Err(error) => return Err(error.to_string()),
-        }
-        if due.before > 0 {
-            // One that stays is passed over by whoever looks for the newest.
-            let _ = bucket.sweep.delete(vec![space.checkpoint(id, due.before)]).await;
         }
         Ok(())
     }
 
-    /// Deletes the first of these objects, as far as they are free. Gives how many.
-    async fn collect_oldest(&self, old: Old) -> Result<usize, String> {
-        let Old { stream, numbers } = old;
-        let page = page_of(&stream, numbers.start).await?;
-        let listed: Vec<(u64, u64)> = page.into_iter().take_while(|(number, _)| numbers.contains(number)).collect();
-        let free = self.free_of(&stream, listed.clone()).await?;
-        let Some(last) = free.last() else { return Ok(0) };
-        let floor = last + 1;
-        let (reply, answer) = oneshot();
-        let asked = ControlMessage::StreamFloor { broker_epoch: stream.id.broker_epoch, floor, reply };
-        self.control.send(asked).await.map_err(|_| "the broker is stopping".to_owned())?;
-        match answer.await.unwrap_or(ErrorCode::NetworkException) {
-            ErrorCode::None => {}
-            code => return Err(format!("the floor was refused: {}", code.name())),
+    async fn write_checkpoint(&self) -> Result<(), GcError> {
+        if !self.sequenced.needs_checkpoint() {
+            return Ok(());
         }
-        self.delete_numbers(&stream, &free).await?;
-        let bytes = listed.iter().filter(|(number, _)| *number < floor).map(|(_, length)| length).sum();
-        self.gapless.deleted(stream.id, floor, bytes);
-        Ok(free.len())
+        self.refresh_log_states().await;
+        let Some(checkpoint) = self.sequenced.pending_checkpoint() else { return Ok(()) };
+        let StreamLocation { bucket, space, id } = checkpoint.location;
+        let key = space.checkpoint(id, checkpoint.covers);
+        let put = Put { key, parts: vec![encode(&checkpoint.contents)], create_only: CreateOnly::Yes };
+        match bucket.gc_store.put(put).await {
+            // An existing checkpoint comes from an attempt whose response was lost, and is equally valid.
+            Ok(()) | Err(StoreError::Exists) => self.sequenced.mark_checkpointed(id, checkpoint.covers),
+            Err(error) => return Err(error.into()),
+        }
+        if checkpoint.previous > 0 {
+            // A failure is harmless, because readers use the latest checkpoint.
+            let _ = bucket.gc_store.delete(vec![space.checkpoint(id, checkpoint.previous)]).await;
+        }
+        Ok(())
     }
 
-    /// Deletes the beginning of what earlier processes of this broker left in streams that nobody will seal any more; and, at one broker,
-    /// what those left that are gone (R23). A bucket that does not answer keeps nothing in the others, nor does an object that cannot be
-    /// read in other streams.
-    async fn collect_left(&self) -> Looked {
-        let mut looked = Looked::default();
-        if let Some(space) = self.space() {
-            for bucket in &self.buckets {
-                let listed = self.collect_left_in(bucket, &space, &mut looked).await;
-                looked.note(listed.map(|()| 0));
+    /// Collects from the shards the states of the logs that the next leader may have no copy of.
+    async fn refresh_log_states(&self) {
+        let mut reported = ToldLogs::new();
+        for shard in self.context.shards.iter() {
+            let (reply, response) = oneshot();
+            let sent = shard.send(RemoteWalMessage::LogStates { reply }).await;
+            let states = if sent.is_ok() { response.await } else { None };
+            // A shard does not respond during shutdown. The previous states are kept in that case.
+            let Some(states) = states else { return };
+            reported.extend(states);
+        }
+        self.sequenced.update_log_states(reported);
+    }
+
+    /// Removes the partitions of deleted topics from future checkpoints.
+    ///
+    /// Only the owning shard is asked. It has led the partition, whereas another shard may not know of a new topic yet
+    /// and would report it as deleted.
+    async fn remove_deleted_partitions(&self) {
+        for (shard, partitions) in self.group_by_shard(self.sequenced.partitions(), |key| *key) {
+            let (reply, response) = oneshot();
+            if self.context.shards[shard].send(RemoteWalMessage::Deleted { partitions, reply }).await.is_ok() {
+                // A shard does not respond during shutdown.
+                self.sequenced.remove_partitions(&response.await.unwrap_or_default());
             }
         }
-        looked
     }
 
-    async fn collect_left_in(&self, bucket: &Rc<Bucket>, space: &KeySpace, looked: &mut Looked) -> Result<(), String> {
-        let (me, active) = (self.settings.node_id, self.active.borrow().clone());
-        let is_cleaner = cleaner(space, &active) == Some(me);
-        let prefix = if is_cleaner { space.gapless_root() } else { space.gapless_broker_prefix(me) };
+    /// Groups items by the index of the shard that owns their partition.
+    fn group_by_shard<T>(&self, items: Vec<T>, key: impl Fn(&T) -> PartitionKey) -> BTreeMap<usize, Vec<T>> {
+        let placement = Placement::new(self.context.shards.len());
+        let mut by_shard: BTreeMap<usize, Vec<T>> = BTreeMap::new();
+        for item in items {
+            by_shard.entry(placement.owner(&key(&item)).index()).or_default().push(item);
+        }
+        by_shard
+    }
+
+    /// Deletes the unneeded objects at the start of `numbers` from the open stream, up to one page. Returns their count.
+    async fn collect_oldest(&self, stream: &StreamLocation, numbers: Range<u64>) -> Result<usize, GcError> {
+        let page = list_page(stream, numbers.start).await?;
+        let candidates: Vec<(u64, u64)> = page.into_iter().take_while(|(number, _)| numbers.contains(number)).collect();
+        let deletable = self.deletable_prefix(stream, candidates.clone()).await?;
+        let Some(last) = deletable.last() else { return Ok(0) };
+        let floor = last + 1;
+        let (reply, response) = oneshot();
+        let request = ControlMessage::StreamFloor { broker_epoch: stream.id.broker_epoch, floor, reply };
+        self.context.control.send(request).await.map_err(|_| GcError::ShuttingDown)?;
+        match response.await.unwrap_or(ErrorCode::NetworkException) {
+            ErrorCode::None => {}
+            code => return Err(GcError::FloorRejected(code)),
+        }
+        self.delete_objects(stream, &deletable).await?;
+        let bytes = candidates.iter().filter(|(number, _)| *number < floor).map(|(_, length)| length).sum();
+        self.sequenced.mark_deleted(stream.id, floor, bytes);
+        Ok(deletable.len())
+    }
+
+    /// Deletes unneeded objects from this broker's closed streams and, on the elected collector, from those of inactive
+    /// brokers (R23). A failure in one bucket or stream does not stop the pass.
+    async fn collect_closed_streams(&self) -> PassSummary {
+        let mut summary = PassSummary::default();
+        if let Some(space) = self.context.space() {
+            for bucket in &self.context.buckets {
+                let result = self.collect_bucket(bucket, &space, &mut summary).await;
+                summary.record(result.map(|()| 0));
+            }
+        }
+        summary
+    }
+
+    async fn collect_bucket(
+        &self,
+        bucket: &Rc<Bucket>,
+        space: &KeySpace,
+        summary: &mut PassSummary,
+    ) -> Result<(), GcError> {
+        let (local, active) = (self.context.config.node_id, self.active_brokers.borrow().clone());
+        let prefix =
+            if self.is_elected_collector(space) { space.gapless_root() } else { space.gapless_broker_prefix(local) };
         let mut after: Option<ObjectKey> = None;
         loop {
-            let page = bucket.sweep.list(&prefix, after.as_ref()).await.map_err(|error| error.to_string())?;
+            let page = bucket.gc_store.list(&prefix, after.as_ref()).await?;
             let first = page.objects.iter().find_map(|object| space.stream_of_gapless(&object.key));
             let Some(id) = first else { return Ok(()) };
-            if id.broker != me && active.contains(&id.broker) {
+            if id.broker != local && active.contains(&id.broker) {
                 after = Some(ObjectKey::past(&space.gapless_broker_prefix(id.broker)));
                 continue;
             }
-            // One page of each stream at a time: what is not free keeps all that follows.
+            // A pass handles only the first page of each stream, because one needed object retains all later ones.
             after = Some(ObjectKey::past(&space.gapless_prefix(id)));
-            let stream = GaplessStream { bucket: bucket.clone(), space: space.clone(), id };
-            if !self.gapless.is_open(&stream) && self.is_over(id).await {
-                looked.note(self.collect_page(&stream, &page).await);
+            let stream = StreamLocation { bucket: bucket.clone(), space: space.clone(), id };
+            if !self.sequenced.is_writing_to(&stream) && self.is_stream_closed(id).await {
+                summary.record(self.collect_page(&stream, &page).await);
             }
         }
     }
 
-    /// Deletes what is free of the first objects of a stream that is over, and gives how many; long after the last of them, its seals and
-    /// checkpoint.
-    async fn collect_page(&self, stream: &GaplessStream, page: &Listing) -> Result<usize, String> {
-        let GaplessStream { bucket, space, id } = stream;
-        let of_stream = |object: &&ListedObject| space.stream_of_gapless(&object.key) == Some(*id);
-        let objects: Vec<&ListedObject> = page.objects.iter().filter(of_stream).collect();
-        let number = |object: &&ListedObject| Some((space.parse_gapless(*id, &object.key)?, object.length));
+    /// Deletes the unneeded objects at the start of a closed stream and returns their count. Once the stream has no
+    /// data left, its seals and checkpoints are deleted after [`SEAL_RETENTION`].
+    async fn collect_page(&self, stream: &StreamLocation, page: &Listing) -> Result<usize, GcError> {
+        let StreamLocation { bucket, space, id } = stream;
+        let is_in_stream = |object: &&ListedObject| space.stream_of_gapless(&object.key) == Some(*id);
+        let objects: Vec<&ListedObject> = page.objects.iter().filter(is_in_stream).collect();
+        let parse = |object: &&ListedObject| Some((space.parse_gapless(*id, &object.key)?, object.length));
         let data: Vec<(u64, u64)> =
-            objects.iter().filter(|object| object.length != SEAL_LENGTH).filter_map(number).collect();
+            objects.iter().filter(|object| object.length != SEAL_LENGTH).filter_map(parse).collect();
         if is_planted(Planted::SealDeleted) {
             let seals = objects.iter().filter(|object| object.length == SEAL_LENGTH).map(|object| object.key.clone());
-            let deleted = bucket.sweep.delete(seals.collect()).await;
-            return deleted.map(|()| 0).map_err(|error| error.to_string());
+            bucket.gc_store.delete(seals.collect()).await?;
+            return Ok(0);
         }
         if !data.is_empty() {
-            let free = self.free_of(stream, data).await?;
-            return self.delete_numbers(stream, &free).await.map(|()| free.len());
+            let deletable = self.deletable_prefix(stream, data).await?;
+            return self.delete_objects(stream, &deletable).await.map(|()| deletable.len());
         }
-        // By the bucket's clock (R23): one that is wrong here must not make room for a writer that stood still.
-        let now_ms = written_ms(&*bucket.sweep, space).await.map_err(|error| error.to_string())?;
+        // The age is measured by the store's clock (R23). A wrong local clock must not unfence a paused writer.
+        let now_ms = written_ms(&*bucket.gc_store, space).await?;
         let newest = objects.iter().map(|object| object.modified_ms).max();
         let age_ms = now_ms.zip(newest).map_or(0, |(now_ms, newest)| now_ms.saturating_sub(newest));
-        if age_ms > i64::try_from(SEALS_KEPT.as_millis()).expect("a day") {
-            let keys = objects.iter().map(|object| object.key.clone()).collect();
-            bucket.sweep.delete(keys).await.map_err(|error| error.to_string())?;
+        if age_ms > i64::try_from(SEAL_RETENTION.as_millis()).expect("the retention is one day") {
+            bucket.gc_store.delete(objects.iter().map(|object| object.key.clone()).collect()).await?;
         }
         Ok(0)
     }
 
-    /// The numbers of the first of these objects, up to the first one that somebody may still ask for, or that cannot be read.
-    async fn free_of(&self, stream: &GaplessStream, listed: Vec<(u64, u64)>) -> Result<Vec<u64>, String> {
-        let (mut free, mut rest, mut at_once) = (Vec::new(), listed.into_iter(), 1);
+    /// Takes objects as (number, length) pairs, and returns the numbers of those before the first object that is still
+    /// needed or cannot be read.
+    async fn deletable_prefix(&self, stream: &StreamLocation, objects: Vec<(u64, u64)>) -> Result<Vec<u64>, GcError> {
+        let (mut deletable, mut remaining, mut concurrency) = (Vec::new(), objects.into_iter(), 1);
         loop {
-            let reads: Vec<_> = rest
+            let reads: Vec<_> = remaining
                 .by_ref()
-                .take(at_once)
-                .map(|(number, length)| (number, spawn(Class::Background, stream.clone().slices_of(number, length))))
+                .take(concurrency)
+                .map(|(number, length)| (number, spawn(Class::Background, read_slices(stream.clone(), number, length))))
                 .collect();
             if reads.is_empty() {
-                return Ok(free);
+                return Ok(deletable);
             }
             for (number, read) in reads {
-                let is_free = match read.await {
-                    Ok(Some(slices)) => self.are_free(slices).await,
+                let is_deletable = match read.await {
+                    Ok(Some(slices)) => self.are_slices_unneeded(slices).await,
                     Ok(None) => true,
-                    // The next look begins with it, and says so.
-                    Err(_) if !free.is_empty() => false,
-                    Err(why) => return Err(why),
+                    // The next pass starts at this object and reports the error.
+                    Err(_) if !deletable.is_empty() => false,
+                    Err(error) => return Err(error),
                 };
-                if !is_free {
-                    return Ok(free);
+                if !is_deletable {
+                    return Ok(deletable);
                 }
-                free.push(number);
+                deletable.push(number);
             }
-            // Behind one that is free there are mostly more. One at a time they may take longer to read than to write.
-            at_once = (at_once * 2).min(SEARCH_HEADS_AT_ONCE);
+            // A deletable object is usually followed by more. Reading them one by one could be slower than the writer.
+            concurrency = (concurrency * 2).min(CONCURRENT_HEAD_READS);
         }
     }
 
-    async fn are_free(&self, slices: StoredSlices) -> bool {
-        for (shard, ends) in self.by_owner(slices.ends, |(key, _)| *key) {
-            let (reply, answer) = oneshot();
+    /// Returns whether every owning shard confirms that it no longer needs its slices.
+    async fn are_slices_unneeded(&self, slices: StoredSlices) -> bool {
+        for (shard, ends) in self.group_by_shard(slices.ends, |(key, _)| *key) {
+            let (reply, response) = oneshot();
             let slices = StoredSlices { stream: slices.stream, metadata_index: slices.metadata_index, ends };
-            let asked = self.shards[shard].send(RemoteWalMessage::AreFree { slices, reply }).await;
-            if asked.is_err() || answer.await != Some(true) {
+            let sent = self.context.shards[shard].send(RemoteWalMessage::AreFree { slices, reply }).await;
+            if sent.is_err() || response.await != Some(true) {
                 return false;
             }
         }
         true
     }
 
-    async fn delete_numbers(&self, stream: &GaplessStream, numbers: &[u64]) -> Result<(), String> {
-        for some in numbers.chunks(DELETE_KEYS_MAX) {
-            let keys = some.iter().map(|number| stream.object(*number)).collect();
-            stream.bucket.sweep.delete(keys).await.map_err(|error| error.to_string())?;
-            self.announce_deleted(&stream.bucket, some.iter().map(|number| (stream.id, GAPLESS + number)));
+    async fn delete_objects(&self, stream: &StreamLocation, numbers: &[u64]) -> Result<(), GcError> {
+        for chunk in numbers.chunks(DELETE_KEYS_MAX) {
+            stream.bucket.gc_store.delete(chunk.iter().map(|number| stream.object_key(*number)).collect()).await?;
+            self.report_deleted(&stream.bucket, chunk.iter().map(|number| (stream.id, GAPLESS + number)));
         }
         Ok(())
     }
 
-    async fn is_over(&self, stream: StreamId) -> bool {
-        let (reply, answer) = oneshot();
-        let asked = self.shards[0].send(RemoteWalMessage::IsOver { stream, reply }).await;
-        asked.is_ok() && answer.await == Some(true)
+    /// Returns whether no partition has its latest WAL epoch in the stream, so that no broker will seal it any more.
+    async fn is_stream_closed(&self, stream: StreamId) -> bool {
+        let (reply, response) = oneshot();
+        let sent = self.context.shards[0].send(RemoteWalMessage::IsOver { stream, reply }).await;
+        sent.is_ok() && response.await == Some(true)
     }
 }
 
-impl GaplessStream {
-    /// What an object holds, by its head. `None`: it was deleted by an attempt whose answer was lost.
-    async fn slices_of(self, number: u64, length: u64) -> Result<Option<StoredSlices>, String> {
-        let key = self.object(number);
-        let read = self.bucket.read_head_of(&key, length, now() + SEARCH_LIMIT, |head| StoredSlices {
-            stream: self.id,
-            metadata_index: head.metadata_index(),
-            ends: head.slices().map(|slice| (slice.key, slice.next)).collect(),
-        });
-        match read.await {
-            Ok(slices) => Ok(Some(slices)),
-            Err(Unread::Gone) => Ok(None),
-            Err(why) => Err(format!("object {key}: {why}")),
-        }
+/// Reads an object's slices from its head. Returns `None` if the object is gone, which happens when an earlier delete
+/// succeeded but its response was lost.
+async fn read_slices(stream: StreamLocation, number: u64, length: u64) -> Result<Option<StoredSlices>, GcError> {
+    let key = stream.object_key(number);
+    let read = read_object_head(&stream.bucket, &key, length, now() + READ_TIMEOUT, |head| StoredSlices {
+        stream: stream.id,
+        metadata_index: head.metadata_index(),
+        ends: head.slices().map(|slice| (slice.key, slice.next)).collect(),
+    });
+    match read.await {
+        Ok(slices) => Ok(Some(slices)),
+        Err(HeadReadError::NotFound) => Ok(None),
+        Err(error) => Err(GcError::Head { key, error }),
     }
 }
 
-async fn page_of(stream: &GaplessStream, from: u64) -> Result<Vec<(u64, u64)>, String> {
-    let after = from.checked_sub(1).map(|before| stream.object(before));
-    let page = stream.bucket.sweep.list(&stream.prefix(), after.as_ref()).await.map_err(|error| error.to_string())?;
-    let number = |object: &ListedObject| Some((stream.space.parse_gapless(stream.id, &object.key)?, object.length));
-    Ok(page.objects.iter().filter_map(number).collect())
+/// Lists one page of a stream, starting at object `from`, as (number, length) pairs.
+async fn list_page(stream: &StreamLocation, from: u64) -> Result<Vec<(u64, u64)>, GcError> {
+    let after = from.checked_sub(1).map(|previous| stream.object_key(previous));
+    let page = stream.bucket.gc_store.list(&stream.prefix(), after.as_ref()).await?;
+    let parse = |object: &ListedObject| Some((stream.space.parse_gapless(stream.id, &object.key)?, object.length));
+    Ok(page.objects.iter().filter_map(parse).collect())
 }
 
 #[cfg(test)]
@@ -347,54 +358,54 @@ mod tests {
     use crate::counters::BrokerCounters;
     use crate::remote_wal::combiner::{BucketState, CombinerStart, run};
     use crate::remote_wal::messages::{CombinerMessage, LentRanges};
-    use crate::remote_wal::recovery::wal_scan::tests::{object, range_at, settings};
+    use crate::remote_wal::recovery::test_support::{broker_config, object, range_at};
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// A combiner whose shards the test plays. Its controller takes every floor.
-    struct Played {
+    /// A real combiner with fake shards, and a fake controller that accepts every stream floor.
+    struct Harness {
         combiner: Sender<CombinerMessage>,
         shards: Vec<Receiver<RemoteWalMessage>>,
-        room: BucketState,
+        bucket_state: BucketState,
     }
 
-    impl Played {
-        /// Registered as broker 1 in its first epoch.
-        async fn begin(bucket: &SimulatedBucket, shards: usize) -> Self {
+    impl Harness {
+        /// Starts the combiner and registers it as broker 1 with broker epoch 1.
+        async fn start(bucket: &SimulatedBucket, shards: usize) -> Self {
             let (senders, shards): (Vec<_>, Vec<_>) = (0..shards).map(|_| mailbox::<RemoteWalMessage>(4096)).unzip();
-            let ((combiner, inbox), (control, mut asked)) = (mailbox(16), mailbox::<ControlMessage>(16));
-            let room = BucketState::default();
+            let ((combiner, inbox), (control, mut requests)) = (mailbox(16), mailbox::<ControlMessage>(16));
+            let bucket_state = BucketState::default();
             let start = CombinerStart {
-                settings: Arc::new(settings()),
+                settings: Arc::new(broker_config()),
                 inbox,
                 shards: senders.into(),
                 control,
                 counters: Arc::new(BrokerCounters::new(&Registry::new())),
                 metadata_index: Arc::new(AtomicI64::new(0)),
                 prefix: "p".to_owned(),
-                bucket: room.clone(),
+                bucket: bucket_state.clone(),
             };
             let store: Rc<dyn ObjectStore> = Rc::new(bucket.client("one"));
             spawn(Class::Foreground, run(start, vec![store])).detach();
-            let answering = async move {
-                while let Some(message) = asked.recv().await {
+            let respond = async move {
+                while let Some(message) = requests.recv().await {
                     if let ControlMessage::StreamFloor { reply, .. } = message {
                         let _ = reply.send(ErrorCode::None);
                     }
                 }
             };
-            spawn(Class::Foreground, answering).detach();
+            spawn(Class::Foreground, respond).detach();
             let (broker_epoch, incarnation) = (BrokerEpoch::new(1), Uuid::ZERO);
             let registered =
                 CombinerMessage::Cluster(CombinerUpdate::Registered { broker_epoch, incarnation, remembered: None });
             assert!(combiner.send(registered).await.is_ok());
-            Self { combiner, shards, room }
+            Self { combiner, shards, bucket_state }
         }
 
-        /// Has the only shard say which streams hold nothing that is needed, and that all but the own one are over.
-        fn answer(&mut self, is_free: impl Fn(StreamId) -> bool + 'static) {
+        /// Spawns the first shard. It reports every stream as closed, and slices as unneeded if `is_free` says so.
+        fn spawn_shard(&mut self, is_free: impl Fn(StreamId) -> bool + 'static) {
             let mut shard = self.shards.remove(0);
-            let answering = async move {
+            let respond = async move {
                 while let Some(message) = shard.recv().await {
                     match message {
                         RemoteWalMessage::AreFree { slices, reply } => drop(reply.send(is_free(slices.stream))),
@@ -404,153 +415,153 @@ mod tests {
                     }
                 }
             };
-            spawn(Class::Foreground, answering).detach();
+            spawn(Class::Foreground, respond).detach();
         }
 
-        async fn begin_run(&self, key: PartitionKey) {
-            let (reply, place) = oneshot();
+        async fn begin_wal_epoch(&self, key: PartitionKey) {
+            let (reply, position) = oneshot();
             assert!(self.combiner.send(CombinerMessage::BeginRun { key, generation: 0, reply }).await.is_ok());
-            assert!(place.await.is_some(), "there is a stream");
+            assert!(position.await.is_some(), "the stream is open");
         }
 
-        /// Has an object put for one record.
-        async fn lend(&self, base: i64) {
+        /// Enqueues one record for upload.
+        async fn upload(&self, base: i64) {
             let range = range_at(Offset::new(base));
-            assert!(self.room.take_room(range.bytes.len(), 0, usize::MAX));
-            let lent = LentRanges { ranges: vec![range], at: now().as_duration() };
-            assert!(self.combiner.send(CombinerMessage::Gapless(lent)).await.is_ok());
+            assert!(self.bucket_state.take_room(range.bytes.len(), 0, usize::MAX));
+            let batch = LentRanges { ranges: vec![range], at: now().as_duration() };
+            assert!(self.combiner.send(CombinerMessage::Gapless(batch)).await.is_ok());
         }
     }
 
-    /// What the process before left.
-    struct Left {
+    /// A stream that an earlier registration of the broker has closed in the bucket.
+    struct ClosedStream {
         bucket: SimulatedBucket,
         space: KeySpace,
         id: StreamId,
     }
 
-    impl Left {
-        /// So many objects, with one record each.
+    impl ClosedStream {
+        /// Creates `count` objects with one record each.
         fn new(bucket: &SimulatedBucket, count: u64) -> Self {
             let space = KeySpace::new("p", &Uuid::ZERO.to_string());
             let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(0) };
-            let left = Self { bucket: bucket.clone(), space, id };
+            let closed = Self { bucket: bucket.clone(), space, id };
             let bytes = Bytes::from(object().0.put().parts.concat());
-            (0..count).for_each(|number| bucket.overwrite(&left.object(number), bytes.clone()));
-            left
+            (0..count).for_each(|number| bucket.overwrite(&closed.object(number), bytes.clone()));
+            closed
         }
 
         fn object(&self, number: u64) -> ObjectKey {
             self.space.wal_object(self.id, GAPLESS + number)
         }
 
-        /// Those that are there.
+        /// Returns the numbers of the objects that still exist.
         fn numbers(&self) -> Vec<u64> {
             self.bucket.keys().iter().filter_map(|key| self.space.parse_gapless(self.id, key)).collect()
         }
     }
 
-    /// Another shard that has not heard of a new topic yet would take it for a deleted one, and its leader would wait for ever.
+    /// Another shard may not know of a new topic yet and would report it as deleted, which would block its leader.
     #[test]
-    fn only_its_owner_is_asked_whether_a_partition_is_gone_with_its_topic() {
+    fn only_the_owning_shard_is_asked_whether_a_partition_was_deleted() {
         let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
-        let asking = async move {
-            let mut played = Played::begin(&bucket, 2).await;
+        let test = async move {
+            let mut harness = Harness::start(&bucket, 2).await;
             for partition in 0..4 {
                 let topic_id = Uuid::from_bytes([7; 16]);
-                played.begin_run(PartitionKey { topic_id, partition: PartitionIndex::new(partition) }).await;
+                harness.begin_wal_epoch(PartitionKey { topic_id, partition: PartitionIndex::new(partition) }).await;
             }
-            for (shard, inbox) in played.shards.iter_mut().enumerate() {
-                let asked = loop {
-                    // Whatever else is asked gets no answer.
+            for (shard, inbox) in harness.shards.iter_mut().enumerate() {
+                let queried = loop {
+                    // All other requests are dropped without a response.
                     let message = inbox.recv().await.expect("the combiner runs");
                     if let RemoteWalMessage::Deleted { partitions, .. } = message {
                         break partitions;
                     }
                 };
-                assert_eq!(asked.len(), 2);
-                assert!(asked.iter().all(|key| Placement::new(2).owner(key).index() == shard));
+                assert_eq!(queried.len(), 2);
+                assert!(queried.iter().all(|key| Placement::new(2).owner(key).index() == shard));
             }
         };
-        world.block_on(&world.machine("one"), Duration::from_hours(1), asking).expect("it ends");
+        world.block_on(&world.machine("one"), Duration::from_hours(1), test).expect("the test finishes in time");
     }
 
     #[test]
-    fn thousands_of_objects_that_a_process_left_go_soon() {
+    fn large_closed_stream_is_deleted_promptly() {
         let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
-        let cleaning = async move {
-            let left = Left::new(&bucket, 2500);
-            let mut played = Played::begin(&bucket, 1).await;
-            played.answer(|_| true);
-            sleep(LEFT_STREAMS_EVERY + CHECKPOINT_EVERY * 5).await;
-            assert!(left.numbers().is_empty());
+        let test = async move {
+            let closed = ClosedStream::new(&bucket, 2500);
+            let mut harness = Harness::start(&bucket, 1).await;
+            harness.spawn_shard(|_| true);
+            sleep(CLOSED_STREAMS_INTERVAL + CHECKPOINT_INTERVAL * 5).await;
+            assert!(closed.numbers().is_empty());
         };
-        world.block_on(&world.machine("one"), Duration::from_hours(1), cleaning).expect("it ends");
+        world.block_on(&world.machine("one"), Duration::from_hours(1), test).expect("the test finishes in time");
     }
 
-    /// It may have held what lies nowhere else: whoever reads the stream has to hear of it.
+    /// The object may have held the only copy of its records, so a replay must still be able to detect the loss.
     #[test]
-    fn an_empty_object_is_not_taken_for_a_deleted_one() {
+    fn empty_object_stops_deletion() {
         let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
-        let cleaning = async move {
-            let left = Left::new(&bucket, 5);
-            bucket.overwrite(&left.object(2), Bytes::new());
-            let mut played = Played::begin(&bucket, 1).await;
-            played.answer(|_| true);
-            sleep(LEFT_STREAMS_EVERY * 3).await;
-            assert_eq!(left.numbers(), [2, 3, 4]);
+        let test = async move {
+            let closed = ClosedStream::new(&bucket, 5);
+            bucket.overwrite(&closed.object(2), Bytes::new());
+            let mut harness = Harness::start(&bucket, 1).await;
+            harness.spawn_shard(|_| true);
+            sleep(CLOSED_STREAMS_INTERVAL * 3).await;
+            assert_eq!(closed.numbers(), [2, 3, 4]);
         };
-        world.block_on(&world.machine("one"), Duration::from_hours(1), cleaning).expect("it ends");
+        world.block_on(&world.machine("one"), Duration::from_hours(1), test).expect("the test finishes in time");
     }
 
     #[test]
-    fn checkpoints_do_not_wait_for_what_earlier_processes_left() {
+    fn collecting_closed_streams_does_not_delay_checkpoints() {
         let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
-        let cleaning = async move {
-            let left = Left::new(&bucket, 1000);
-            let mut played = Played::begin(&bucket, 1).await;
-            played.begin_run(range_at(Offset::ZERO).key).await;
-            let id = left.id;
-            played.answer(move |stream| stream == id);
-            sleep(LEFT_STREAMS_EVERY).await;
-            // A page takes more than a minute now.
+        let test = async move {
+            let closed = ClosedStream::new(&bucket, 1000);
+            let mut harness = Harness::start(&bucket, 1).await;
+            harness.begin_wal_epoch(range_at(Offset::ZERO).key).await;
+            let id = closed.id;
+            harness.spawn_shard(move |stream| stream == id);
+            sleep(CLOSED_STREAMS_INTERVAL).await;
+            // Reading one page of heads now takes more than a minute.
             bucket.change_faults(|faults| faults.slow = SECOND);
             let mut checkpoints = BTreeSet::new();
             for base in 0..50 {
-                played.lend(base).await;
+                harness.upload(base).await;
                 sleep(SECOND).await;
                 checkpoints.extend(bucket.keys().into_iter().filter(|key| key.as_str().contains("/checkpoint-")));
             }
-            assert!(checkpoints.len() > 2 && left.numbers().len() == 1000, "{checkpoints:?}");
+            assert!(checkpoints.len() > 2 && closed.numbers().len() == 1000, "{checkpoints:?}");
         };
-        world.block_on(&world.machine("one"), Duration::from_hours(1), cleaning).expect("it ends");
+        world.block_on(&world.machine("one"), Duration::from_hours(1), test).expect("the test finishes in time");
     }
 
-    /// Whoever takes a stream over reads everything behind its last checkpoint.
+    /// Checkpoints bound the recovery time, because a new leader reads all objects after the last one.
     #[test]
-    fn checkpoints_come_in_time_however_many_objects_are_deleted() {
+    fn deletion_backlog_does_not_delay_checkpoints() {
         let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
-        let deleting = async move {
-            let mut played = Played::begin(&bucket, 1).await;
-            played.begin_run(range_at(Offset::ZERO).key).await;
+        let test = async move {
+            let mut harness = Harness::start(&bucket, 1).await;
+            harness.begin_wal_epoch(range_at(Offset::ZERO).key).await;
             let are_free = Rc::new(Cell::new(false));
             let free = are_free.clone();
-            played.answer(move |_| free.get());
+            harness.spawn_shard(move |_| free.get());
             for base in 0..2500 {
-                played.lend(base).await;
+                harness.upload(base).await;
                 sleep(SECOND / 60).await;
             }
-            // A page of them takes more than a minute now.
+            // Reading one page of heads now takes more than a minute.
             bucket.change_faults(|faults| faults.slow = SECOND);
             are_free.set(true);
             let mut checkpoints = BTreeSet::new();
             for base in 2500..2650 {
-                played.lend(base).await;
+                harness.upload(base).await;
                 sleep(SECOND).await;
                 checkpoints.extend(bucket.keys().into_iter().filter(|key| key.as_str().contains("/checkpoint-")));
             }
             assert!(checkpoints.len() > 2, "{checkpoints:?}");
         };
-        world.block_on(&world.machine("one"), Duration::from_hours(1), deleting).expect("it ends");
+        world.block_on(&world.machine("one"), Duration::from_hours(1), test).expect("the test finishes in time");
     }
 }

@@ -1,4 +1,4 @@
 //! The `__remote_wal_log_metadata` topic.
 
-pub mod ordering;
+pub(super) mod ordering;
 pub mod writer;

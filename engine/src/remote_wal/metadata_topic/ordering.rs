@@ -1,23 +1,24 @@
-//! What is written into `__remote_wal_log_metadata`: objects in the order of their sequence (R24). Pure.
+//! Puts the records of `__remote_wal_log_metadata` into sequence order (R24). This module performs no I/O.
 //!
-//! Objects are published as they stand; the topic's order is that of the sequence, so an object that overtook another
-//! waits here for it. An object that was given up is stepped over.
-//! Bound: as many heads as PUTs are in flight.
+//! Concurrent uploads finish in any order, but the topic lists objects by sequence number. An object that finishes
+//! early is buffered until all earlier uploads have succeeded or failed. Failed uploads are skipped.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-/// Heads (prelude and manifest) of one stream that are not announced yet.
+/// Buffers the heads (prelude and manifest) of one stream's objects until their predecessors have finished.
 #[derive(Default, Debug)]
-pub(crate) struct Announcements {
+pub(in crate::remote_wal) struct ReorderBuffer {
+    /// The lowest sequence number whose upload has not finished.
     next: u64,
     finished: BTreeMap<u64, Option<Bytes>>,
 }
 
-impl Announcements {
-    /// The put of `sequence` ended; `None`: it was given up. Gives what can be announced now, in order.
-    pub(crate) fn finish(&mut self, sequence: u64, head: Option<Bytes>) -> Vec<(u64, Bytes)> {
+impl ReorderBuffer {
+    /// Records the end of an upload, and returns the heads that can now be written, in order. `head` is `None` if the
+    /// upload failed.
+    pub fn finish(&mut self, sequence: u64, head: Option<Bytes>) -> Vec<(u64, Bytes)> {
         self.finished.insert(sequence, head);
         let mut ready = Vec::new();
         while let Some(head) = self.finished.remove(&self.next) {
@@ -33,13 +34,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_are_announced_in_order_and_given_up_objects_are_stepped_over() {
-        let mut announcements = Announcements::default();
+    fn heads_are_released_in_order_and_failed_uploads_are_skipped() {
+        let mut buffer = ReorderBuffer::default();
         let head = Bytes::from_static(b"head");
-        assert_eq!(announcements.finish(1, Some(head.clone())), vec![]);
-        assert_eq!(announcements.finish(2, None), vec![]);
-        assert_eq!(announcements.finish(0, Some(head.clone())), vec![(0, head.clone()), (1, head.clone())]);
-        assert_eq!(announcements.finish(3, Some(head.clone())), vec![(3, head)]);
-        assert!(announcements.finished.is_empty());
+        assert_eq!(buffer.finish(1, Some(head.clone())), vec![]);
+        assert_eq!(buffer.finish(2, None), vec![]);
+        assert_eq!(buffer.finish(0, Some(head.clone())), vec![(0, head.clone()), (1, head.clone())]);
+        assert_eq!(buffer.finish(3, Some(head.clone())), vec![(3, head)]);
+        assert!(buffer.finished.is_empty());
     }
 }

@@ -17,4 +17,4 @@ pub(super) mod backfill;
 pub(super) mod disk_upload;
 pub(super) mod log_start;
 pub(super) mod recovery;
-pub mod stream;
+pub(super) mod stream;

@@ -33,6 +33,7 @@ use crate::partition::Partition;
 use crate::partition::follower::Cut;
 use crate::partition::remote_reader::RemoteAuxState;
 use crate::remote_wal::messages::{CombinerMessage, HistoryOrder, HistoryPart, Missing};
+use crate::remote_wal::recovery::{MissingData, handle_missing};
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
 use crate::remote_wal::slice_reader::{LostSlice, WalRecoveryError};
 
@@ -320,7 +321,8 @@ impl EpochOpener<'_> {
                         at = further;
                         continue;
                     }
-                    self.missing_object_policy().accept(|| lost.error.to_string()).map_err(WalRecoveryError::Scan)?;
+                    handle_missing(self.missing_object_policy(), MissingData::Slice(lost.error))
+                        .map_err(WalRecoveryError::Scan)?;
                     Some(lost.offsets)
                 }
             };

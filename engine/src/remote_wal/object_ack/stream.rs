@@ -1,458 +1,473 @@
-//! The gapless stream: objects that acknowledge what they hold, once all before them stand (R18).
+//! The sequenced WAL stream, whose objects acknowledge the writes of topics with `remote.wal.ack=object` (R18).
 //!
-//! Path: `begin_gapless` (a registration has its bucket) → `begin_run` (a leader opens) → `offer_gapless` (its ranges) → `pack` (in `put`) →
-//! `put_gapless` (one task per object, until it stands or the stream is sealed) → `publish_in_order` → `Published` to the owner shards,
-//! which acknowledge.
+//! A leader first begins a WAL epoch in the stream and then enqueues ranges of record batches. One task per object
+//! uploads it. Objects are published to the shards in order, and the shards then acknowledge the records.
 //!
-//! It is a stream of its own, beside that of topics which replicas acknowledge: those leave holes where the bucket fails, and their
-//! objects go by age; in one object both would live as long as the longer-lived.
-//! Invariant: an object is published only after every object before it. No object is given up: one that does not stand holds up
-//! all that follow, of which there are fewer than `combiner.thread.pool.size`; between its attempts others have its slot. Only ranges of a
-//! run of this stream are taken.
+//! These topics cannot share the plain stream. That stream has gaps where uploads failed and its objects are deleted by
+//! age, whereas a shared object would have to be kept as long as its longest-lived slice.
+//!
+//! # Invariants
+//! - An object is published only after all objects before it.
+//! - An upload is retried until it succeeds or the stream is closed. It delays all later objects, of which there are
+//!   fewer than `combiner.thread.pool.size`, but it releases its PUT slot during each backoff.
+//! - Only ranges that belong to a WAL epoch of the open stream are accepted.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Class, Reply, half_by_chance, now, random_bytes, sleep, spawn, wall_clock_ms};
+use sakia_io::{Backoff, Class, LogRateLimiter, Reply, now, sleep, spawn};
 use sakia_protocol::ids::{PartitionKey, Uuid};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::cost::Confirming;
 use sakia_remote::frozen::Identity;
 use sakia_remote::key::{GAPLESS, KeySpace, StreamId};
-use sakia_remote::object::ObjectId;
 use sakia_remote::pack::{FrozenPlan, Offered, PackSettings, Packer};
-use sakia_remote::store::settled::{Again, Unsettled, put_settled};
+use sakia_remote::store::settled::{Again, Unsettled};
 use sakia_remote::stream_checkpoint::{Checkpoint, LastSlice, LastSlices, LogStates};
 use sakia_remote::{FrozenObject, ObjectKey};
 use tracing::{error, warn};
 
 use crate::cluster::messages::RunPlace;
 use crate::remote_wal::combiner::bucket::Bucket;
-use crate::remote_wal::combiner::slots::Stream;
-use crate::remote_wal::combiner::{Combiner, Matter};
+use crate::remote_wal::combiner::context::CombinerContext;
+use crate::remote_wal::combiner::object_writer::{ObjectWriter, freeze};
+use crate::remote_wal::combiner::plain_stream::PlainStream;
+use crate::remote_wal::combiner::slots::StreamKind;
 use crate::remote_wal::messages::{Announced, Announcement, LentRanges, ToldLogs};
 
-/// Bytes of a checkpoint that say how logs stood, all together. At the bound logs are left out: whoever takes one of these over without it
-/// reads all of it before it serves.
+/// The maximum total size of the log states in one checkpoint. Partitions that do not fit are omitted, and a new leader
+/// without a local log must then download all of the partition's records before it serves requests.
 const CHECKPOINT_LOGS_BYTES: usize = 4 << 20;
 const _: () = assert!(crate::partition::object_ack::LOG_STATE_BYTES <= CHECKPOINT_LOGS_BYTES);
 
-/// See `GAPLESS_RETRY`. Whoever waits for acks=all gets them no later than this once the bucket works.
-const GAPLESS_RETRY_MAX: Duration = Duration::from_secs(2);
+/// The initial delay before an upload starts again after it has exhausted its retries.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Pause before an object of the gapless stream is put again after all attempts at it have failed. It doubles up to the longest.
-const GAPLESS_RETRY: Duration = Duration::from_millis(100);
+/// The longest such delay. It bounds how long `acks=all` producers keep waiting after the bucket has recovered.
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// What the combiner holds of the gapless stream.
-pub(crate) struct Gapless {
-    pub(crate) packer: RefCell<Packer>,
-    open: RefCell<Option<Open>>,
-    /// Leaders that wait for the stream: one for each partition that is led here.
-    beginning: RefCell<Vec<(PartitionKey, u64, Reply<RunPlace>)>>,
-    kept: Cell<Confirming>,
-    /// Bytes of objects that this process published and did not delete.
-    standing_bytes: Cell<u64>,
-    is_publishing: Cell<bool>,
-    /// Objects that could not be put and wait for a slot again: no more than may be ahead of one that is missing.
-    failed: RefCell<VecDeque<Coming>>,
-}
-
-/// An object that does not stand yet.
-struct Coming {
-    stream: GaplessStream,
-    object: FrozenObject,
-    /// When its oldest range was offered.
-    oldest_at: Duration,
-    /// For how long it rests at most if it cannot be put.
-    rest: Duration,
-}
-
-/// A gapless stream, and where it lies: who reads it may not be who writes it.
+/// Identifies the sequenced stream of any broker, together with the bucket and key space that contain it.
 #[derive(Clone)]
-pub(crate) struct GaplessStream {
-    pub(crate) bucket: Rc<Bucket>,
-    pub(crate) space: KeySpace,
-    pub(crate) id: StreamId,
+pub(in crate::remote_wal) struct StreamLocation {
+    pub bucket: Rc<Bucket>,
+    pub space: KeySpace,
+    pub id: StreamId,
 }
 
-impl GaplessStream {
-    /// The name of the object with this number.
-    pub(crate) fn object(&self, number: u64) -> ObjectKey {
+impl StreamLocation {
+    /// Returns the key of an object. Objects are numbered from 0.
+    pub fn object_key(&self, number: u64) -> ObjectKey {
         self.space.wal_object(self.id, GAPLESS + number)
     }
 
-    /// What names in it begin with.
-    pub(crate) fn prefix(&self) -> String {
+    /// Returns the common prefix of the stream's object keys.
+    pub fn prefix(&self) -> String {
         self.space.gapless_prefix(self.id)
     }
 }
 
-/// The stream of one registration.
-struct Open {
-    stream: GaplessStream,
+/// Queues, uploads and publishes the ranges of topics whose writes are acknowledged by the object store.
+pub(in crate::remote_wal) struct SequencedStream {
+    context: Rc<CombinerContext>,
+    writer: Rc<ObjectWriter>,
+    /// The plain stream belongs to the same registration, so it is fenced together with this one.
+    plain: Rc<PlainStream>,
+    packer: RefCell<Packer>,
+    /// `None` until a bucket is selected, and after the stream was fenced.
+    open: RefCell<Option<OpenStream>>,
+    /// Leaders that are waiting for the stream to open, with their generations. There is one per led partition.
+    pending_epochs: RefCell<Vec<(PartitionKey, u64, Reply<RunPlace>)>>,
+    /// Failed uploads that are waiting for a PUT slot. The upload window bounds their number.
+    retry_queue: RefCell<VecDeque<Upload>>,
+    /// Whether a task is publishing objects. Only one task may do so at a time, to preserve the order.
+    is_publishing: Cell<bool>,
+    usage: Cell<Confirming>,
+    /// The total size of the objects that this process has published and not yet deleted.
+    stored_bytes: Cell<u64>,
+    failure_log: LogRateLimiter,
+}
+
+/// The state of the stream under one registration.
+struct OpenStream {
+    location: StreamLocation,
     incarnation: Uuid,
-    /// Number of the next object.
+    /// The number of the next object to be created.
     next: u64,
-    /// All objects below this number stand, and were published.
+    /// All objects below this number have been uploaded and published.
     published: u64,
-    /// Objects that stand, while an earlier one does not.
-    standing: BTreeMap<u64, FrozenObject>,
-    /// Partitions with a run in this stream, each with a generation: only ranges of later ones are taken (R7).
-    runs: BTreeMap<PartitionKey, u64>,
-    /// What the published objects hold last of each.
-    last: LastSlices,
-    /// How logs stood that are led here and lie on no other disk.
-    logs: LogStates,
-    /// How many objects the newest checkpoint covers.
-    covered: u64,
-    /// Objects below were deleted.
-    low: u64,
+    /// All objects below this number are covered by the latest checkpoint.
+    checkpointed: u64,
+    /// All objects below this number have been deleted.
+    deleted: u64,
+    /// Uploaded objects that cannot be published until an earlier upload has succeeded.
+    unpublished: BTreeMap<u64, FrozenObject>,
+    /// The partitions that have a WAL epoch in this stream. Only ranges with a higher generation than the stored one
+    /// are accepted (R7).
+    wal_epochs: BTreeMap<PartitionKey, u64>,
+    /// The last published slice of each partition.
+    last_slices: LastSlices,
+    /// The log states of the partitions that this broker leads and that have no replica on another disk.
+    log_states: LogStates,
 }
 
-impl Open {
-    /// Whether objects were published since the last checkpoint.
-    fn has_uncovered(&self) -> bool {
-        self.published > self.covered
+impl OpenStream {
+    fn needs_checkpoint(&self) -> bool {
+        self.published > self.checkpointed
     }
 }
 
-/// A checkpoint that is due.
-pub(crate) struct DueCheckpoint {
-    pub(crate) stream: GaplessStream,
-    pub(crate) covers: u64,
-    pub(crate) says: Checkpoint,
-    /// What the one before it covers.
-    pub(crate) before: u64,
+/// An object that has not been uploaded successfully yet.
+struct Upload {
+    location: StreamLocation,
+    object: FrozenObject,
+    /// The time at which the object's oldest range was enqueued.
+    oldest_at: Duration,
+    backoff: Backoff,
 }
 
-/// Objects that may be deleted if nobody asks for them.
-pub(crate) struct Old {
-    pub(crate) stream: GaplessStream,
-    pub(crate) numbers: Range<u64>,
+/// A checkpoint that is ready to be written.
+pub(in crate::remote_wal) struct PendingCheckpoint {
+    pub location: StreamLocation,
+    /// The number of objects that the checkpoint covers.
+    pub covers: u64,
+    pub contents: Checkpoint,
+    /// The number of objects that the previous checkpoint covers, or 0 if there is none.
+    pub previous: u64,
 }
 
-impl Gapless {
-    /// No stream yet. Shards bound what waits (`BucketState`), so the queue does not.
-    pub(crate) fn new(settings: PackSettings) -> Self {
-        let packer = Packer::new(PackSettings { queue_bytes_max: usize::MAX, ..settings });
-        Self {
-            packer: RefCell::new(packer),
+// The upload path.
+impl SequencedStream {
+    /// Creates a closed stream. Its queue has no limit of its own, because the shards reserve memory for every range.
+    pub fn new(
+        context: Rc<CombinerContext>,
+        writer: Rc<ObjectWriter>,
+        plain: Rc<PlainStream>,
+        config: PackSettings,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            context,
+            writer,
+            plain,
+            packer: RefCell::new(Packer::new(PackSettings { queue_bytes_max: usize::MAX, ..config })),
             open: RefCell::default(),
-            beginning: RefCell::default(),
+            pending_epochs: RefCell::default(),
+            retry_queue: RefCell::default(),
             is_publishing: Cell::default(),
-            kept: Cell::default(),
-            standing_bytes: Cell::default(),
-            failed: RefCell::default(),
-        }
-    }
-
-    /// Whether there is something to be written down.
-    pub(crate) fn is_checkpoint_due(&self) -> bool {
-        self.open.borrow().as_ref().is_some_and(Open::has_uncovered)
-    }
-
-    /// What that is.
-    pub(crate) fn due_checkpoint(&self) -> Option<DueCheckpoint> {
-        let open = self.open.borrow();
-        let open = open.as_ref().filter(|open| open.has_uncovered())?;
-        Some(DueCheckpoint {
-            stream: open.stream.clone(),
-            covers: open.published,
-            says: Checkpoint { last: open.last.clone(), logs: open.logs.clone() },
-            before: open.covered,
+            usage: Cell::default(),
+            stored_bytes: Cell::default(),
+            failure_log: LogRateLimiter::default(),
         })
     }
 
-    /// All shards say how logs stand.
-    pub(crate) fn logs_stand(&self, told: ToldLogs) {
-        if let Some(open) = self.open.borrow_mut().as_mut() {
-            renew(&mut open.logs, told);
+    /// Opens the stream of a new registration and responds to the leaders that are waiting for it.
+    pub fn open(&self, location: StreamLocation, incarnation: Uuid) {
+        *self.open.borrow_mut() = Some(OpenStream {
+            location,
+            incarnation,
+            next: 0,
+            published: 0,
+            checkpointed: 0,
+            deleted: 0,
+            unpublished: BTreeMap::new(),
+            wal_epochs: BTreeMap::new(),
+            last_slices: LastSlices::new(),
+            log_states: LogStates::new(),
+        });
+        self.complete_pending_epochs();
+    }
+
+    /// Closes the stream and releases the memory reserved for the ranges that will never be published.
+    pub fn close(&self) {
+        let open = self.open.take();
+        for range in self.packer.borrow_mut().take_expired(Duration::MAX) {
+            self.context.bucket_state.give_room(range.bytes.len());
+        }
+        let failed = self.retry_queue.take().into_iter().map(|upload| upload.object);
+        for object in open.into_iter().flat_map(|open| open.unpublished.into_values()).chain(failed) {
+            self.release_memory(&object);
         }
     }
 
-    /// Partitions that the stream has, or had, something of.
-    pub(crate) fn partitions(&self) -> Vec<PartitionKey> {
-        let open = self.open.borrow();
-        let known = open.iter().flat_map(|open| open.runs.keys().chain(open.last.keys()).copied());
-        known.collect::<BTreeSet<_>>().into_iter().collect()
+    /// Returns whether `location` is the stream that this broker is currently writing.
+    pub fn is_writing_to(&self, location: &StreamLocation) -> bool {
+        let is_same = |open: &OpenStream| open.location.id == location.id && open.location.space == location.space;
+        self.open.borrow().as_ref().is_some_and(is_same)
     }
 
-    /// Nobody will ask how far these came: checkpoints would grow by every topic that ever was.
-    pub(crate) fn forget(&self, deleted: &[PartitionKey]) {
-        if let Some(open) = self.open.borrow_mut().as_mut() {
-            for key in deleted {
-                open.runs.remove(key);
-                open.last.remove(key);
-            }
-        }
+    pub fn packer(&self) -> Ref<'_, Packer> {
+        self.packer.borrow()
     }
 
-    /// A checkpoint stands.
-    pub(crate) fn covered(&self, stream: StreamId, covers: u64) {
-        if let Some(open) = self.open.borrow_mut().as_mut().filter(|open| open.stream.id == stream) {
-            open.covered = open.covered.max(covers);
-        }
+    /// Begins a WAL epoch. The response is the position at or after which all of the epoch's objects will be written.
+    /// It is delayed until the stream is open.
+    pub fn begin_wal_epoch(&self, key: PartitionKey, generation: u64, reply: Reply<RunPlace>) {
+        self.pending_epochs.borrow_mut().push((key, generation, reply));
+        self.complete_pending_epochs();
     }
 
-    /// Objects that a checkpoint covers and that were not deleted.
-    pub(crate) fn old(&self) -> Option<Old> {
-        let open = self.open.borrow();
-        let open = open.as_ref().filter(|open| open.low < open.covered)?;
-        Some(Old { stream: open.stream.clone(), numbers: open.low..open.covered })
-    }
-
-    /// What its objects cost beyond their requests: `since` is the time since this was asked last.
-    pub(crate) fn kept_for(&self, since: Duration) -> Confirming {
-        let mut kept = self.kept.get();
-        kept.byte_seconds += self.standing_bytes.get() as f64 * since.as_secs_f64();
-        self.kept.set(kept);
-        kept
-    }
-
-    fn note_standing(&self, bytes: u64) {
-        let kept = self.kept.get();
-        self.kept.set(Confirming { sent_bytes: kept.sent_bytes + bytes, ..kept });
-        self.standing_bytes.set(self.standing_bytes.get() + bytes);
-    }
-
-    /// Objects below this number were deleted, which had so many bytes.
-    pub(crate) fn deleted(&self, stream: StreamId, below: u64, bytes: u64) {
-        self.standing_bytes.set(self.standing_bytes.get().saturating_sub(bytes));
-        if let Some(open) = self.open.borrow_mut().as_mut().filter(|open| open.stream.id == stream) {
-            open.low = open.low.max(below);
-        }
-    }
-
-    /// Whether this is the stream that is written now.
-    pub(crate) fn is_open(&self, stream: &GaplessStream) -> bool {
-        let is_it = |open: &Open| open.stream.id == stream.id && open.stream.space == stream.space;
-        self.open.borrow().as_ref().is_some_and(is_it)
-    }
-}
-
-impl Combiner {
-    /// A registration has its bucket.
-    pub(crate) fn begin_gapless(&self, stream: GaplessStream, incarnation: Uuid) {
-        let (standing, runs) = (BTreeMap::new(), BTreeMap::new());
-        let (last, logs, covered, low) = (LastSlices::new(), LogStates::new(), 0, 0);
-        let open = Open { stream, incarnation, next: 0, published: 0, standing, runs, last, logs, covered, low };
-        *self.gapless.open.borrow_mut() = Some(open);
-        self.begin_runs();
-    }
-
-    /// The stream is over: gives back the room of what will never be published.
-    pub(crate) fn drop_gapless(&self) {
-        let open = self.gapless.open.take();
-        for range in self.gapless.packer.borrow_mut().take_expired(Duration::MAX) {
-            self.state.give_room(range.bytes.len());
-        }
-        let failed = self.gapless.failed.take().into_iter().map(|coming| coming.object);
-        for object in open.into_iter().flat_map(|open| open.standing.into_values()).chain(failed) {
-            self.state.give_room(lent_bytes(&object));
-        }
-    }
-
-    /// A leader opens a run: everything of it will stand at this place or behind it. While there is no stream the leader waits.
-    pub(crate) fn begin_run(&self, key: PartitionKey, generation: u64, reply: Reply<RunPlace>) {
-        self.gapless.beginning.borrow_mut().push((key, generation, reply));
-        self.begin_runs();
-    }
-
-    fn begin_runs(&self) {
-        let mut open = self.gapless.open.borrow_mut();
+    fn complete_pending_epochs(&self) {
+        let mut open = self.open.borrow_mut();
         let Some(open) = open.as_mut() else { return };
-        for (key, generation, reply) in self.gapless.beginning.take() {
-            open.runs.insert(key, generation);
-            // The partition may have another leader by now.
+        for (key, generation, reply) in self.pending_epochs.take() {
+            open.wal_epochs.insert(key, generation);
+            // The receiver is gone if the leadership has ended.
             let _ = reply.send(RunPlace {
-                bucket: open.stream.bucket.number,
-                broker_epoch: open.stream.id.broker_epoch,
+                bucket: open.location.bucket.index,
+                broker_epoch: open.location.id.broker_epoch,
                 incarnation: open.incarnation,
                 first_object: open.next,
             });
         }
     }
 
-    /// Queues ranges of runs. Others are of leaderships that ended, or of a stream that did: nobody waits for them.
-    pub(crate) fn offer_gapless(&self, LentRanges { ranges, at }: LentRanges) {
-        self.shards_count_on_a_look(at);
+    /// Queues the ranges that belong to a current WAL epoch. Other ranges come from a leadership or a stream that has
+    /// ended, so no producer is waiting for them and they are dropped.
+    pub fn enqueue(&self, LentRanges { ranges, at }: LentRanges) {
         for range in ranges {
-            let is_in_run = self
-                .gapless
-                .open
-                .borrow()
-                .as_ref()
-                .is_some_and(|open| open.runs.get(&range.key).is_some_and(|before| range.generation > *before));
+            let epoch_generation =
+                self.open.borrow().as_ref().and_then(|open| open.wal_epochs.get(&range.key).copied());
+            let is_current = epoch_generation.is_some_and(|generation| range.generation > generation);
             let bytes = range.bytes.len();
-            let taken = is_in_run && matches!(self.gapless.packer.borrow_mut().offer(range, at), Offered::Taken);
-            if !taken {
-                self.state.give_room(bytes);
+            let is_accepted = is_current && matches!(self.packer.borrow_mut().offer(range, at), Offered::Taken);
+            if !is_accepted {
+                self.context.bucket_state.give_room(bytes);
             }
         }
     }
 
-    /// Begins to put the next object: one that failed before, since all others wait for it, or what is due. Says whether there was one.
-    pub(crate) fn put_next_gapless(self: &Rc<Self>) -> bool {
-        let failed = self.gapless.failed.borrow_mut().pop_front();
-        if let Some(coming) = failed {
-            self.slots.take(Stream::Gapless);
-            self.note_again(Again::Retried);
-            spawn(Class::Foreground, self.clone().put_gapless(coming)).detach();
+    /// Returns the time until the next object is due. Returns `None` if only an event can let an upload start: a
+    /// released slot, a published object or a new range.
+    pub fn poll_timeout(&self, at: Duration) -> Option<Duration> {
+        let has_window = self.open.borrow().as_ref().is_some_and(|open| self.remaining_window(open) > 0);
+        self.packer.borrow().due(at).filter(|_| has_window && self.writer.slots.available() > 0)
+    }
+
+    /// Starts an upload if there is one to start, and returns whether it did. A PUT slot must be free.
+    ///
+    /// Failed uploads go first, because all later objects are waiting for them.
+    pub fn maybe_start_upload(self: &Rc<Self>) -> bool {
+        let retry = self.retry_queue.borrow_mut().pop_front();
+        if let Some(upload) = retry {
+            self.writer.slots.acquire(StreamKind::Sequenced);
+            self.writer.record_resend(Again::Retried);
+            spawn(Class::Foreground, self.clone().upload(upload)).detach();
             return true;
         }
-        let Some((stream, identity, plan)) = self.next_gapless() else { return false };
-        self.slots.take(Stream::Gapless);
-        let combiner = self.clone();
+        let Some((location, identity, plan)) = self.next_plan() else { return false };
+        self.writer.slots.acquire(StreamKind::Sequenced);
+        let stream = self.clone();
         spawn(Class::Foreground, async move {
             let oldest_at = plan.oldest_at;
-            let object = combiner.freeze(&stream.space, identity, plan).await;
-            combiner.put_gapless(Coming { stream, object, oldest_at, rest: GAPLESS_RETRY }).await;
+            let object = freeze(&location.space, identity, plan).await;
+            let backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
+            stream.upload(Upload { location, object, oldest_at, backoff }).await;
         })
         .detach();
         true
     }
 
-    fn next_gapless(&self) -> Option<(GaplessStream, Identity, FrozenPlan)> {
+    fn next_plan(&self) -> Option<(StreamLocation, Identity, FrozenPlan)> {
         let at = now().as_duration();
-        let mut open = self.gapless.open.borrow_mut();
+        let mut open = self.open.borrow_mut();
         let open = open.as_mut()?;
-        let mut packer = self.gapless.packer.borrow_mut();
-        packer.hold(self.ceiling.borrow().next_at());
-        let plan = packer.freeze(at, self.places_ahead(open))?;
-        self.note_sent(at);
-        let identity = Identity {
-            object_id: ObjectId::from_bytes(random_bytes()),
-            bucket: open.stream.bucket.number,
-            stream: open.stream.id,
-            sequence: GAPLESS + open.next,
-            created_at_ms: wall_clock_ms(),
-            metadata_index: self.applied(),
-        };
+        let mut packer = self.packer.borrow_mut();
+        packer.hold(self.writer.next_put_at());
+        let plan = packer.freeze(at, self.remaining_window(open))?;
+        self.writer.record_attempt(at);
+        let identity = self.writer.new_identity(&open.location.bucket, open.location.id, GAPLESS + open.next);
         open.next += 1;
-        Some((open.stream.clone(), identity, plan))
+        Some((open.location.clone(), identity, plan))
     }
 
-    /// How many more objects may be ahead of the first that is missing: a sealer reckons with no more than there are slots.
-    fn places_ahead(&self, open: &Open) -> usize {
-        let ahead = usize::try_from(open.next - open.published).expect("bounded by the slots");
-        self.settings.wal.puts_in_flight.saturating_sub(ahead)
+    /// Returns how many more objects may be created before the oldest unpublished one is published.
+    ///
+    /// Sealing relies on this window: a writer is never further ahead than its number of PUT slots.
+    fn remaining_window(&self, open: &OpenStream) -> usize {
+        let unpublished = usize::try_from(open.next - open.published).expect("bounded by the number of PUT slots");
+        self.context.config.wal.puts_in_flight.saturating_sub(unpublished)
     }
 
-    /// When to look again without being woken: by a slot that came free, by an object that was published, or by ranges.
-    pub(crate) fn next_gapless_look(&self, at: Duration) -> Option<Duration> {
-        let open = self.gapless.open.borrow();
-        let has_place = open.as_ref().is_some_and(|open| self.places_ahead(open) > 0);
-        self.gapless.packer.borrow().due(at).filter(|_| has_place && self.slots.free() > 0)
-    }
-
-    /// Puts one object. One that does not stand after all attempts rests, and waits for a slot again.
-    async fn put_gapless(self: Rc<Self>, mut coming: Coming) {
-        if !self.gapless.is_open(&coming.stream) {
-            self.end_put();
-            return self.state.give_room(lent_bytes(&coming.object));
+    /// Uploads one object. If its retries are exhausted, the upload backs off and then waits for a PUT slot again.
+    async fn upload(self: Rc<Self>, mut upload: Upload) {
+        if !self.is_writing_to(&upload.location) {
+            self.writer.release_slot(StreamKind::Sequenced);
+            return self.release_memory(&upload.object);
         }
-        let (bucket, object) = (&coming.stream.bucket, &coming.object);
-        let sent_at = now();
-        let again = |why| self.note_again(why);
-        let outcome = put_settled(&*bucket.wal, object, self.patience(), &bucket.put_hedge, again).await;
-        let answered_at = now();
-        self.end_put();
-        match outcome {
-            Ok(_) => {
-                bucket.works();
-                self.note_written(object, (sent_at, answered_at), coming.oldest_at);
-                self.publish_in_order(coming.object).await;
-            }
-            Err(Unsettled::GaveUp { attempts, last }) => {
-                bucket.fails();
-                if let Some(objects) = self.quiet.more(Matter::Gapless, 1, answered_at.as_duration()) {
-                    warn!(object = %object.key(), attempts, objects, "acks=all waits for an object that could not be put: {last}");
+        match self.writer.put(StreamKind::Sequenced, &upload.location.bucket, &upload.object, upload.oldest_at).await {
+            Ok(()) => self.publish_in_order(upload.object).await,
+            Err(Unsettled::GaveUp { attempts, last: error }) => {
+                if let Some(objects) = self.failure_log.record(1, now().as_duration()) {
+                    warn!(
+                        object = %upload.object.key(), attempts, objects, %error,
+                        "failed to upload WAL object; acks=all writes are blocked until a retry succeeds"
+                    );
                 }
-                sleep(half_by_chance(coming.rest)).await;
-                coming.rest = (coming.rest * 2).min(GAPLESS_RETRY_MAX);
-                self.gapless.failed.borrow_mut().push_back(coming);
-                self.wake.wake();
+                sleep(upload.backoff.next_jittered_delay()).await;
+                self.retry_queue.borrow_mut().push_back(upload);
+                self.writer.notify.wake();
             }
-            Err(fenced @ Unsettled::Fenced { .. }) => {
-                bucket.works();
-                self.end_gapless(coming.stream.id, &fenced);
-                self.state.give_room(lent_bytes(&coming.object));
+            Err(error @ Unsettled::Fenced { .. }) => {
+                self.fence(upload.location.id, &error);
+                self.release_memory(&upload.object);
             }
         }
     }
 
-    fn end_put(&self) {
-        self.slots.give_back(Stream::Gapless);
-        self.wake.wake();
-    }
-
-    /// R16: a successor has sealed the stream, or a stranger writes in it. Nothing more is acknowledged under this registration.
-    fn end_gapless(&self, stream: StreamId, why: &Unsettled) {
-        let is_open = self.gapless.open.borrow().as_ref().is_some_and(|open| open.stream.id == stream);
+    /// Closes both streams because a new leader has sealed this one, or another writer uses its keys. Nothing more is
+    /// acknowledged under this registration (R16).
+    fn fence(&self, id: StreamId, error: &Unsettled) {
+        let is_open = self.open.borrow().as_ref().is_some_and(|open| open.location.id == id);
         if is_open {
-            error!("the gapless object stream is over, the broker registers anew: {why}");
-            self.drop_gapless();
-            self.end_stream(stream);
+            error!(%error, "sequenced WAL stream was fenced; registering the broker again");
+            self.close();
+            self.plain.fence(id);
         }
     }
 
-    /// An object stands: it is published, and those that waited for it, in order.
+    /// Records a successful upload, and publishes all objects that no longer wait for an earlier one.
     async fn publish_in_order(&self, object: FrozenObject) {
         let reference = object.reference();
-        match self.gapless.open.borrow_mut().as_mut().filter(|open| open.stream.id == reference.stream()) {
-            Some(open) => drop(open.standing.insert(reference.sequence - GAPLESS, object)),
-            // A later registration has begun: the leaderships of this one are over.
-            None => return self.state.give_room(lent_bytes(&object)),
+        match self.open.borrow_mut().as_mut().filter(|open| open.location.id == reference.stream()) {
+            Some(open) => drop(open.unpublished.insert(reference.sequence - GAPLESS, object)),
+            // The stream was closed during the upload, so its leaderships have ended.
+            None => return self.release_memory(&object),
         }
-        if self.gapless.is_publishing.replace(true) {
+        if self.is_publishing.replace(true) {
             return;
         }
-        while let Some(object) = self.next_standing() {
-            self.gapless.note_standing(u64::from(object.reference().object_length));
-            self.state.give_room(lent_bytes(&object));
-            self.wake.wake();
-            self.publish(&object).await;
-            let (reference, what) = (object.reference(), Announced::Created(object.head().clone()));
-            let (bucket, broker_epoch, sequence) = (reference.bucket, reference.broker_epoch, reference.sequence);
-            self.tell_metadata_topic(vec![Announcement { bucket, broker_epoch, sequence, what }]);
+        while let Some(object) = self.pop_publishable() {
+            let reference = object.reference();
+            self.record_stored(u64::from(reference.object_length));
+            self.release_memory(&object);
+            self.writer.notify.wake();
+            self.writer.publish(&object).await;
+            self.context.send_metadata_records(vec![Announcement {
+                bucket: reference.bucket,
+                broker_epoch: reference.broker_epoch,
+                sequence: reference.sequence,
+                what: Announced::Created(object.head().clone()),
+            }]);
         }
-        self.gapless.is_publishing.set(false);
+        self.is_publishing.set(false);
     }
 
-    fn next_standing(&self) -> Option<FrozenObject> {
-        let mut open = self.gapless.open.borrow_mut();
+    fn pop_publishable(&self) -> Option<FrozenObject> {
+        let mut open = self.open.borrow_mut();
         let open = open.as_mut()?;
         if is_planted(Planted::ObjectOvertakes) {
             open.published = open.next.min(open.published + 1);
-            return open.standing.pop_first().map(|(_, object)| object);
+            return open.unpublished.pop_first().map(|(_, object)| object);
         }
-        let object = open.standing.remove(&open.published)?;
+        let object = open.unpublished.remove(&open.published)?;
         for slice in object.slices() {
-            open.last.insert(slice.header.key, LastSlice { object: open.published, end: slice.header.next });
+            open.last_slices.insert(slice.header.key, LastSlice { object: open.published, end: slice.header.next });
         }
         open.published += 1;
         Some(object)
     }
+
+    /// Releases the memory that the shards reserved for the object's ranges.
+    fn release_memory(&self, object: &FrozenObject) {
+        let lengths = object.slices().iter().map(|slice| slice.header.raw_length);
+        let bytes = lengths.map(|length| usize::try_from(length).expect("a u32 fits in a usize")).sum();
+        self.context.bucket_state.give_room(bytes);
+    }
 }
 
-/// Brings what checkpoints say of logs up to date. What is told of no more gives up its room, and what finds none is left out. Pure.
-fn renew(logs: &mut LogStates, told: ToldLogs) {
-    logs.retain(|key, _| told.contains_key(key));
-    logs.extend(told.into_iter().filter_map(|(key, log)| Some((key, log?))));
-    let mut room = CHECKPOINT_LOGS_BYTES;
-    logs.retain(|_, log| {
-        let rest = room.checked_sub(log.encoded_length());
-        room = rest.unwrap_or(room);
-        rest.is_some()
+// Bookkeeping for checkpoints, garbage collection and cost metrics.
+impl SequencedStream {
+    /// Returns whether objects have been published since the last checkpoint.
+    pub fn needs_checkpoint(&self) -> bool {
+        self.open.borrow().as_ref().is_some_and(OpenStream::needs_checkpoint)
+    }
+
+    /// Returns the next checkpoint, or `None` if none is needed.
+    pub fn pending_checkpoint(&self) -> Option<PendingCheckpoint> {
+        let open = self.open.borrow();
+        let open = open.as_ref().filter(|open| open.needs_checkpoint())?;
+        Some(PendingCheckpoint {
+            location: open.location.clone(),
+            covers: open.published,
+            contents: Checkpoint { last: open.last_slices.clone(), logs: open.log_states.clone() },
+            previous: open.checkpointed,
+        })
+    }
+
+    /// Updates the log states for the next checkpoint. `reported` must contain the reports of all shards.
+    pub fn update_log_states(&self, reported: ToldLogs) {
+        if let Some(open) = self.open.borrow_mut().as_mut() {
+            merge_log_states(&mut open.log_states, reported);
+        }
+    }
+
+    /// Records that a checkpoint covering the first `covers` objects is durable.
+    pub fn mark_checkpointed(&self, id: StreamId, covers: u64) {
+        if let Some(open) = self.open.borrow_mut().as_mut().filter(|open| open.location.id == id) {
+            open.checkpointed = open.checkpointed.max(covers);
+        }
+    }
+
+    /// Returns the partitions that have begun a WAL epoch or published a slice in the stream.
+    pub fn partitions(&self) -> Vec<PartitionKey> {
+        let open = self.open.borrow();
+        let keys = open.iter().flat_map(|open| open.wal_epochs.keys().chain(open.last_slices.keys()).copied());
+        keys.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Removes the partitions of deleted topics. Otherwise checkpoints would grow with every topic that ever existed.
+    pub fn remove_partitions(&self, deleted: &[PartitionKey]) {
+        if let Some(open) = self.open.borrow_mut().as_mut() {
+            for key in deleted {
+                open.wal_epochs.remove(key);
+                open.last_slices.remove(key);
+            }
+        }
+    }
+
+    /// Returns the numbers of the objects that a checkpoint covers and that have not been deleted yet.
+    pub fn deletion_candidates(&self) -> Option<(StreamLocation, Range<u64>)> {
+        let open = self.open.borrow();
+        let open = open.as_ref().filter(|open| open.deleted < open.checkpointed)?;
+        Some((open.location.clone(), open.deleted..open.checkpointed))
+    }
+
+    /// Records that the objects below number `below` have been deleted, which freed `bytes`.
+    pub fn mark_deleted(&self, id: StreamId, below: u64, bytes: u64) {
+        self.stored_bytes.set(self.stored_bytes.get().saturating_sub(bytes));
+        if let Some(open) = self.open.borrow_mut().as_mut().filter(|open| open.location.id == id) {
+            open.deleted = open.deleted.max(below);
+        }
+    }
+
+    /// Adds the storage used during `elapsed`, the time since the previous call, and returns the cumulative usage.
+    pub fn accrue_usage(&self, elapsed: Duration) -> Confirming {
+        let mut usage = self.usage.get();
+        usage.byte_seconds += self.stored_bytes.get() as f64 * elapsed.as_secs_f64();
+        self.usage.set(usage);
+        usage
+    }
+
+    fn record_stored(&self, bytes: u64) {
+        let usage = self.usage.get();
+        self.usage.set(Confirming { sent_bytes: usage.sent_bytes + bytes, ..usage });
+        self.stored_bytes.set(self.stored_bytes.get() + bytes);
+    }
+}
+
+/// Applies the shards' reports to `states`. Partitions that are no longer reported are removed, and states that do not
+/// fit in [`CHECKPOINT_LOGS_BYTES`] are omitted.
+fn merge_log_states(states: &mut LogStates, reported: ToldLogs) {
+    states.retain(|key, _| reported.contains_key(key));
+    states.extend(reported.into_iter().filter_map(|(key, state)| Some((key, state?))));
+    let mut budget = CHECKPOINT_LOGS_BYTES;
+    states.retain(|_, state| {
+        let remaining = budget.checked_sub(state.encoded_length());
+        budget = remaining.unwrap_or(budget);
+        remaining.is_some()
     });
-}
-
-/// Bytes that shards have lent for an object.
-fn lent_bytes(object: &FrozenObject) -> usize {
-    object.slices().iter().map(|slice| usize::try_from(slice.header.raw_length).expect("32 bits fit")).sum()
 }
 
 #[cfg(test)]
@@ -464,7 +479,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_has_room_in_checkpoints_for_as_long_as_it_is_told_of() {
+    fn log_state_keeps_its_checkpoint_space_while_it_is_reported() {
         let key = |number| PartitionKey { topic_id: Uuid::ZERO, partition: PartitionIndex::new(number) };
         let log = |bytes| LogState {
             end: Offset::new(9),
@@ -474,12 +489,12 @@ mod tests {
         };
         let large = CHECKPOINT_LOGS_BYTES / 3 * 2;
         let mut logs = LogStates::new();
-        let mut tell = |told: ToldLogs| {
-            renew(&mut logs, told);
+        let mut report = |reported: ToldLogs| {
+            merge_log_states(&mut logs, reported);
             logs.keys().copied().collect::<Vec<_>>()
         };
-        assert_eq!(tell([(key(0), Some(log(large)))].into()), [key(0)]);
-        assert_eq!(tell([(key(0), None), (key(1), Some(log(large)))].into()), [key(0)]);
-        assert_eq!(tell([(key(1), Some(log(large)))].into()), [key(1)]);
+        assert_eq!(report([(key(0), Some(log(large)))].into()), [key(0)]);
+        assert_eq!(report([(key(0), None), (key(1), Some(log(large)))].into()), [key(0)]);
+        assert_eq!(report([(key(1), Some(log(large)))].into()), [key(1)]);
     }
 }

@@ -1,4 +1,165 @@
 //! Reads WAL objects to recover records that a new leader is missing.
+//!
+//! - `wal_scan` searches the plain streams of a partition's replicas after an unclean election (R20).
+//! - `wal_replay` seals and reads the sequenced streams of a partition's previous leaders (R16, R17).
+//! - `reader` sends the individual requests, with retries.
+//!
+//! Scans and replays read only the heads of objects and respond with the locations of slices. The leader then requests
+//! each slice separately.
 
-pub mod wal_replay;
-pub mod wal_scan;
+pub(super) mod reader;
+#[cfg(test)]
+pub(super) mod test_support;
+mod wal_replay;
+mod wal_scan;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::sync::notify::Wake;
+use sakia_io::{Class, Reply, Task, now, sleep, spawn};
+use sakia_remote::continuation::PlacedSlice;
+use sakia_remote::history::Hole;
+use sakia_remote::object::ObjectError;
+use sakia_remote::store::label::Disagreement;
+use sakia_remote::{ObjectKey, StoreError};
+use tracing::info;
+
+use super::combiner::context::CombinerContext;
+use super::object_ack::stream::SequencedStream;
+use crate::remote_wal::messages::{HistoryOrder, Missing, SearchOrder, SliceError};
+use reader::READ_TIMEOUT;
+pub(super) use wal_scan::SCAN_TIMEOUT;
+
+/// How long a request waits for others to join it. A broker failure affects many partitions at once, and one pass over
+/// the objects can serve all of them.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+
+/// The reason why a scan or a replay has no result. The leader may send the request again.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum WalReadError {
+    #[error("the broker is not registered")]
+    NotRegistered,
+    #[error("cannot seal the WAL stream that this broker is still writing")]
+    StreamStillOpen,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The bucket is not the one that the WAL epoch was written to, or its label could not be read.
+    #[error(transparent)]
+    Label(#[from] Disagreement),
+    #[error("failed to list WAL bucket {bucket}: {error}")]
+    List { bucket: u8, error: StoreError },
+    #[error("failed to read {key}: {error}")]
+    Read { key: ObjectKey, error: StoreError },
+    #[error("failed to write seal {key}: {error}")]
+    Seal { key: ObjectKey, error: StoreError },
+    /// The leader cannot serve the partition without the missing data.
+    #[error("{0}; an unclean leader election lets the partition continue without this data")]
+    DataLoss(MissingData),
+    /// The leader is serving the partition, but cannot restore its older records.
+    #[error("{0}; delete the records up to the gap with DeleteRecords to continue without this data")]
+    BackfillDataLoss(MissingData),
+}
+
+/// Data that must be in the bucket, but is not.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum MissingData {
+    #[error(transparent)]
+    Offsets(Hole),
+    #[error("the checkpoint that covers the first {covers} objects of {prefix} is missing")]
+    Checkpoint { prefix: String, covers: u64 },
+    #[error("object {0} is missing")]
+    Object(ObjectKey),
+    #[error("objects {from}..{to} of {prefix} are missing")]
+    Objects { prefix: String, from: u64, to: u64 },
+    #[error("object {key} is corrupt: {error}")]
+    CorruptObject { key: ObjectKey, error: ObjectError },
+    #[error(transparent)]
+    Slice(SliceError),
+}
+
+/// Applies `policy` to missing data. Returns `Ok` if the leader continues without it.
+///
+/// # Errors
+/// [`WalReadError::DataLoss`] or [`WalReadError::BackfillDataLoss`], unless the policy allows skipping the data.
+pub(super) fn handle_missing(policy: Missing, missing: MissingData) -> Result<(), WalReadError> {
+    match policy {
+        Missing::Awaited => Err(WalReadError::DataLoss(missing)),
+        Missing::GivenUp => {
+            info!(reason = %missing, "skipping lost WAL data after an unclean leader election");
+            Ok(())
+        }
+        Missing::Older => Err(WalReadError::BackfillDataLoss(missing)),
+    }
+}
+
+/// Serves the scan, replay and slice requests of recovering leaders.
+pub(super) struct WalRecovery {
+    context: Rc<CombinerContext>,
+    /// This broker's own stream, which must not be sealed while it is open.
+    own_stream: Rc<SequencedStream>,
+    scans: RequestBatcher<SearchOrder>,
+    replays: RequestBatcher<HistoryOrder>,
+}
+
+impl WalRecovery {
+    pub fn new(context: Rc<CombinerContext>, own_stream: Rc<SequencedStream>) -> Rc<Self> {
+        Rc::new(Self { context, own_stream, scans: RequestBatcher::new(), replays: RequestBatcher::new() })
+    }
+
+    /// Spawns the tasks that process the queued requests. They run until the handles are dropped.
+    pub fn spawn_tasks(self: &Rc<Self>) -> [Task<()>; 2] {
+        [
+            spawn(Class::Background, self.clone().run_scan_loop()),
+            spawn(Class::Foreground, self.clone().run_replay_loop()),
+        ]
+    }
+
+    pub fn enqueue_scan(&self, request: SearchOrder) {
+        self.scans.push(request);
+    }
+
+    pub fn enqueue_replay(&self, request: HistoryOrder) {
+        self.replays.push(request);
+    }
+
+    /// Spawns a task that downloads and validates one slice.
+    pub fn start_slice_read(&self, slice: PlacedSlice, reply: Reply<Result<Bytes, SliceError>>) {
+        let context = self.context.clone();
+        spawn(Class::Background, async move {
+            let result = match context.bucket(slice.object.bucket) {
+                Ok(bucket) => reader::read_slice(bucket, &slice, now() + READ_TIMEOUT).await,
+                Err(error) => Err(SliceError::Unavailable(error)),
+            };
+            // The receiver is gone if the leadership has ended.
+            let _ = reply.send(result);
+        })
+        .detach();
+    }
+}
+
+/// Groups requests that arrive close together. It holds at most one request per led partition.
+struct RequestBatcher<T> {
+    requests: RefCell<Vec<T>>,
+    notify: Wake,
+}
+
+impl<T> RequestBatcher<T> {
+    fn new() -> Self {
+        Self { requests: RefCell::default(), notify: Wake::default() }
+    }
+
+    fn push(&self, request: T) {
+        self.requests.borrow_mut().push(request);
+        self.notify.wake();
+    }
+
+    /// Waits for a request and then for [`BATCH_DELAY`]. The result may be empty after a stale notification.
+    async fn next_batch(&self) -> Vec<T> {
+        self.notify.wait().await;
+        sleep(BATCH_DELAY).await;
+        self.requests.take()
+    }
+}

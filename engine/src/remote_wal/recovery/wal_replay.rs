@@ -1,12 +1,16 @@
-//! What the bucket holds of partitions that objects acknowledge, for leaders that open a run (R16, R17).
+//! Finds the acknowledged records of `remote.wal.ack=object` partitions in the sequenced streams of their previous
+//! leaders (R16, R17).
 //!
-//! Path: `CombinerMessage::History` → orders of some time together → per stream: sealed if its writer was fenced with a run open
-//! (`seal`), then one walk over the heads of its objects, newest first, past its checkpoint only for partitions that lag so far → slices
-//! to each owner shard → `ReadSlice`. Who has nothing of a log is told how it stood when a checkpoint was written, and what follows.
+//! Requests are batched, and each stream is processed once per batch. A stream whose writer was fenced during an open
+//! WAL epoch is sealed first. The heads of its objects are then read from newest to oldest, going beyond the latest
+//! checkpoint only for partitions that lag that far. A leader without a local log can instead start from the log state
+//! in a checkpoint (R21).
 //!
-//! Invariant: a stream is sealed only after the controller has fenced its writer, so what stands below the lowest seal is all that was
-//! ever acknowledged from it. Nothing is passed over: what cannot be seen is an error, and the leader asks again. Only a leader that was
-//! elected uncleanly goes on without what is missing, and only where the bucket says so.
+//! # Invariants
+//! - A stream is sealed only after the controller has fenced its writer. The objects below the lowest seal therefore
+//!   contain every record that was ever acknowledged from the stream.
+//! - Data that cannot be read is an error, and the leader retries. Only an uncleanly elected leader skips data, and only
+//!   data that the store confirms to be missing or corrupt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,7 +18,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::PUTS_IN_FLIGHT_MAX;
-use sakia_io::{Class, Moment, half_by_chance, now, sleep, spawn, timeout};
+use sakia_io::{Backoff, Class, Moment, half_by_chance, now, sleep, spawn, timeout};
 use sakia_metadata::image::Run;
 use sakia_protocol::ids::{Offset, PartitionKey, Uuid};
 use sakia_protocol::planted::{Planted, is_planted};
@@ -22,7 +26,6 @@ use sakia_remote::continuation::Older;
 use sakia_remote::history::{Continued, RunSearch, Sought};
 use sakia_remote::key::{KeySpace, ObjectPlace, StreamId};
 use sakia_remote::limits::LIST_NAMES_MAX;
-use sakia_remote::object::SliceHeader;
 use sakia_remote::seal::{SEAL_LENGTH, is_seal, seal};
 use sakia_remote::store::label::{LABEL_LENGTH, judge};
 use sakia_remote::store::pages::Pages;
@@ -31,263 +34,258 @@ use sakia_remote::stream_checkpoint::{Checkpoint, LogState, LogStates, decode};
 use sakia_remote::{ObjectKey, StoreError};
 use tracing::{info, warn};
 
-use super::wal_scan::{Unread, again, slices_in};
-use crate::remote_wal::combiner::Combiner;
+use super::reader::{
+    ATTEMPT_TIMEOUT, CONCURRENT_HEAD_READS, HeadReadError, ObjectSlices, RETRY_BACKOFF, RETRY_BACKOFF_MAX,
+    filter_slices, read_object_head, with_retries,
+};
+use super::{MissingData, WalReadError, WalRecovery, handle_missing};
 use crate::remote_wal::combiner::bucket::Bucket;
 use crate::remote_wal::messages::{HistoryOrder, HistoryPart, Missing};
-use crate::remote_wal::object_ack::stream::GaplessStream;
-use crate::remote_wal::recovery::wal_scan::{
-    SEARCH_ATTEMPT, SEARCH_GATHER, SEARCH_HEADS_AT_ONCE, SEARCH_RETRY, SEARCH_RETRY_MAX,
-};
+use crate::remote_wal::object_ack::stream::StreamLocation;
 
-/// How long one request to the bucket is tried while a leader that opens its run reads what others left.
-const HISTORY_PATIENCE: Duration = Duration::from_secs(30);
+/// How long one store request is retried. A replay as a whole has no time limit while it makes progress.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A stream, by its bucket and what its objects' names hold; and which of a partition's runs in it, since one broker may lead again.
-type Walk = (u8, Uuid, StreamId, usize);
-
-/// How logs stood by the newest checkpoints of streams that were looked at.
-type Checkpoints = BTreeMap<(u8, Uuid, StreamId), Rc<LogStates>>;
-
-/// One run of one order.
-struct Leg {
-    order: usize,
-    /// Its place among the partition's runs.
-    run: usize,
-    first_object: u64,
-    /// Objects below this number may be gone.
-    floor: u64,
-    is_last: bool,
-    /// See `HistoryOrder::reached`.
-    reached: Option<ObjectKey>,
-    search: RunSearch,
+/// Identifies a sequenced stream across all buckets and incarnations.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct StreamKey {
+    bucket: u8,
+    incarnation: Uuid,
+    id: StreamId,
 }
 
-/// An object of a gapless stream as it is listed.
-struct Listed {
+impl StreamKey {
+    fn of(epoch: &Run) -> Self {
+        let id = StreamId { broker: epoch.broker, broker_epoch: epoch.broker_epoch };
+        Self { bucket: epoch.bucket, incarnation: epoch.incarnation, id }
+    }
+}
+
+/// Identifies one pass over a stream. A broker may lead a partition several times, so the number tells which of the
+/// partition's WAL epochs in that stream the pass reads.
+type PassKey = (StreamKey, usize);
+
+/// The log states in the latest checkpoint of each stream that a batch has read so far.
+type CheckpointCache = BTreeMap<StreamKey, Rc<LogStates>>;
+
+/// The replay of one WAL epoch for one request.
+struct EpochReplay {
+    /// The position of the request in its batch.
+    request_index: usize,
+    /// The position of the WAL epoch among the partition's epochs.
+    epoch_index: usize,
+    first_object: u64,
+    /// Objects below this number may have been garbage collected.
+    floor: u64,
+    /// Whether the end offset of the epoch is still unknown, so that its stream must be sealed.
+    needs_seal: bool,
+    /// The object at which an earlier replay stopped. Newer objects of its stream need not be read again.
+    resume_at: Option<ObjectKey>,
+    scan: RunSearch,
+}
+
+/// The WAL epochs that one pass reads, at most one per partition.
+type EpochReplays = BTreeMap<PartitionKey, EpochReplay>;
+
+/// An object or a seal in the listing of a sequenced stream.
+struct StreamEntry {
     number: u64,
     length: u64,
 }
 
-/// What stands under a number of a gapless stream.
+/// What occupies a position in a sequenced stream after an attempt to seal it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Slot {
-    Sealed,
+enum Occupant {
+    Seal,
     Object,
 }
 
-impl Missing {
-    /// Something is missing that must be there.
-    pub(crate) fn accept(self, what: impl FnOnce() -> String) -> Result<(), String> {
-        let what = what();
-        match self {
-            Self::Awaited => Err(format!("{what}; an unclean election has the partition go on without")),
-            Self::GivenUp => {
-                info!("a leader that was elected uncleanly goes on: {what}");
-                Ok(())
-            }
-            Self::Older => {
-                Err(format!("{what}; once DeleteRecords has given up what lies before, the log goes on without"))
-            }
-        }
-    }
-}
-
-impl Combiner {
-    pub(crate) fn add_history(&self, order: HistoryOrder) {
-        self.histories.borrow_mut().push(order);
-        self.history_wake.wake();
-    }
-
-    /// Reads for whoever opens, for ever.
-    pub(crate) async fn read_histories_for_ever(self: Rc<Self>) {
+impl WalRecovery {
+    pub(super) async fn run_replay_loop(self: Rc<Self>) {
         loop {
-            self.history_wake.wait().await;
-            // A broker that dies leaves many partitions at once: one walk for all of them.
-            sleep(SEARCH_GATHER).await;
-            // A bucket that does not answer delays only those that need it.
-            let mut by_buckets: BTreeMap<(BTreeSet<u8>, Missing), Vec<HistoryOrder>> = BTreeMap::new();
-            for order in self.histories.take() {
-                let buckets = legs(0, &order).iter().map(|((bucket, ..), _)| *bucket).collect();
-                by_buckets.entry((buckets, order.missing)).or_default().push(order);
+            // Requests are grouped by the buckets that they need, so that an unavailable bucket delays no others.
+            let mut groups: BTreeMap<(BTreeSet<u8>, Missing), Vec<HistoryOrder>> = BTreeMap::new();
+            for request in self.replays.next_batch().await {
+                let buckets = plan_replays(0, &request).iter().map(|((stream, _), _)| stream.bucket).collect();
+                groups.entry((buckets, request.missing)).or_default().push(request);
             }
-            for ((_, missing), orders) in by_buckets {
-                spawn(Class::Foreground, self.clone().read_histories(orders, missing)).detach();
+            for ((_, policy), requests) in groups {
+                spawn(Class::Foreground, self.clone().replay_batch(requests, policy)).detach();
             }
         }
     }
 
-    async fn read_histories(self: Rc<Self>, mut orders: Vec<HistoryOrder>, missing: Missing) {
-        let mut walks: BTreeMap<Walk, BTreeMap<PartitionKey, Leg>> = BTreeMap::new();
-        let (mut checkpoints, mut stood) = (Checkpoints::new(), Vec::new());
-        for (number, order) in orders.iter_mut().enumerate() {
-            stood.push(self.begin_where_it_stood(order, &mut checkpoints).await);
-            if stood[number].is_ok() {
-                for (walk, leg) in legs(number, order) {
-                    walks.entry(walk).or_default().insert(order.key, leg);
+    async fn replay_batch(self: Rc<Self>, mut requests: Vec<HistoryOrder>, policy: Missing) {
+        let mut passes: BTreeMap<PassKey, EpochReplays> = BTreeMap::new();
+        let (mut checkpoints, mut log_states) = (CheckpointCache::new(), Vec::new());
+        for (index, request) in requests.iter_mut().enumerate() {
+            log_states.push(self.skip_to_checkpoint(request, &mut checkpoints).await);
+            if log_states[index].is_ok() {
+                for (pass, replay) in plan_replays(index, request) {
+                    passes.entry(pass).or_default().insert(request.key, replay);
                 }
             }
         }
-        let mut found: Vec<Result<BTreeMap<usize, Continued>, String>> =
-            orders.iter().map(|_| Ok(BTreeMap::new())).collect();
-        for ((bucket, incarnation, id, _), mut legs) in walks {
-            let space = self.space_of(incarnation);
-            let walked = match self.bucket(bucket) {
-                Ok(bucket) => {
-                    let stream = GaplessStream { bucket: bucket.clone(), space, id };
-                    self.walk_runs(&stream, &mut legs, missing).await
-                }
-                Err(error) => Err(error.to_string()),
+        let mut results: Vec<Result<BTreeMap<usize, Continued>, WalReadError>> =
+            requests.iter().map(|_| Ok(BTreeMap::new())).collect();
+        for ((stream, _), mut replays) in passes {
+            let status = match self.locate(stream) {
+                Ok(stream) => self.replay_stream(&stream, &mut replays, policy).await,
+                Err(error) => Err(error),
             };
-            for leg in legs.into_values() {
-                let searched = walked.clone().and_then(|()| {
-                    let continued = leg.search.finish();
-                    let accepted = continued.hole.map_or(Ok(()), |hole| missing.accept(|| hole.to_string()));
-                    accepted.map(|()| continued)
+            for replay in replays.into_values() {
+                let result = status.clone().and_then(|()| {
+                    let epoch = replay.scan.finish();
+                    epoch.hole.map_or(Ok(()), |gap| handle_missing(policy, MissingData::Offsets(gap)))?;
+                    Ok(epoch)
                 });
-                match (searched, &mut found[leg.order]) {
-                    (Ok(continued), Ok(runs)) => drop(runs.insert(leg.run, continued)),
-                    (Err(why), found) => *found = Err(why),
+                match (result, &mut results[replay.request_index]) {
+                    (Ok(epoch), Ok(epochs)) => drop(epochs.insert(replay.epoch_index, epoch)),
+                    (Err(error), result) => *result = Err(error),
                     (Ok(_), Err(_)) => {}
                 }
             }
         }
-        for ((order, found), stood) in orders.into_iter().zip(found).zip(stood) {
-            let joined = stood.and_then(|stood| Ok(Continued { stood, ..join(found?, order.from) }));
-            // The partition may have another leader by now.
-            let _ = order.reply.send(joined);
+        for ((request, epochs), log_state) in requests.into_iter().zip(results).zip(log_states) {
+            let response =
+                log_state.and_then(|state| Ok(Continued { stood: state, ..merge_epochs(epochs?, request.from) }));
+            // The receiver is gone if the leadership has ended.
+            let _ = request.reply.send(response);
         }
     }
 
-    /// Has a search begin where the newest checkpoint that knows the log says how it stood, if that is wanted. Says how.
-    async fn begin_where_it_stood(
+    fn locate(&self, stream: StreamKey) -> Result<StreamLocation, WalReadError> {
+        let bucket = self.context.bucket(stream.bucket)?.clone();
+        Ok(StreamLocation { bucket, space: self.context.space_of(stream.incarnation), id: stream.id })
+    }
+
+    /// If the request asks for it, advances its start offset to the newest checkpoint that has a usable state of the
+    /// log, and returns that state.
+    async fn skip_to_checkpoint(
         &self,
-        order: &mut HistoryOrder,
-        checkpoints: &mut Checkpoints,
-    ) -> Result<Option<LogState>, String> {
-        if order.part != HistoryPart::SinceCheckpoint {
+        request: &mut HistoryOrder,
+        checkpoints: &mut CheckpointCache,
+    ) -> Result<Option<LogState>, WalReadError> {
+        if request.part != HistoryPart::SinceCheckpoint {
             return Ok(None);
         }
-        for run in order.runs.iter().rev() {
-            let id = StreamId { broker: run.broker, broker_epoch: run.broker_epoch };
-            let place = (run.bucket, run.incarnation, id);
-            let logs = match checkpoints.get(&place) {
-                Some(logs) => logs.clone(),
+        for stream in request.runs.iter().rev().map(StreamKey::of) {
+            let states = match checkpoints.get(&stream) {
+                Some(states) => states.clone(),
                 None => {
-                    let bucket = self.bucket(run.bucket).map_err(|error| error.to_string())?.clone();
-                    let stream = GaplessStream { bucket, space: self.space_of(run.incarnation), id };
-                    let logs = Rc::new(stream.newest_checkpoint().await?.1.logs);
-                    checkpoints.insert(place, logs.clone());
-                    logs
+                    let states = Rc::new(self.locate(stream)?.latest_checkpoint().await?.1.logs);
+                    checkpoints.insert(stream, states.clone());
+                    states
                 }
             };
-            if let Some(log) = logs.get(&order.key).filter(|log| log.end > order.from && is_of(&order.runs, log)) {
-                order.from = log.end;
-                return Ok(Some(log.clone()));
+            let is_usable = |state: &&LogState| state.end > request.from && is_valid_prefix(&request.runs, state);
+            if let Some(state) = states.get(&request.key).filter(is_usable) {
+                request.from = state.end;
+                return Ok(Some(state.clone()));
             }
         }
         Ok(None)
     }
 
-    /// Looks at a stream's objects from the newest back, until none of these runs can have more there.
-    async fn walk_runs(
+    /// Seals the stream if necessary, then reads its objects from newest to oldest until no WAL epoch can have more
+    /// slices in older objects.
+    async fn replay_stream(
         &self,
-        stream: &GaplessStream,
-        legs: &mut BTreeMap<PartitionKey, Leg>,
-        missing: Missing,
-    ) -> Result<(), String> {
-        stream.is_in_its_bucket().await?;
-        let partitions = legs.len();
-        let floor = legs.values().map(|leg| leg.floor).max().unwrap_or(0);
-        let (mut covers, Checkpoint { last: rows, .. }) = stream.newest_checkpoint().await?;
+        stream: &StreamLocation,
+        replays: &mut EpochReplays,
+        policy: Missing,
+    ) -> Result<(), WalReadError> {
+        let started_at = now();
+        stream.verify_bucket().await?;
+        let floor = replays.values().map(|replay| replay.floor).max().unwrap_or(0);
+        let (mut covers, Checkpoint { last: last_slices, .. }) = stream.latest_checkpoint().await?;
         if covers < floor {
-            missing.accept(|| format!("the checkpoint of {floor} objects of {} is not found", stream.prefix()))?;
+            handle_missing(policy, MissingData::Checkpoint { prefix: stream.prefix(), covers: floor })?;
             covers = floor;
         }
-        let end = match legs.values().any(|leg| leg.is_last) {
-            true => self.seal(stream, covers).await?,
-            false => u64::MAX,
+        let sealed_at = match replays.values().any(|replay| replay.needs_seal) {
+            true => Some(self.seal_stream(stream, covers).await?),
+            false => None,
         };
-        let mut newest = stream.list(covers..u64::MAX).await?;
-        newest.retain(|object| object.number < end && object.length != SEAL_LENGTH);
-        if end != u64::MAX
-            && let Some(number) = first_missing(covers..end, &newest)
-        {
-            missing.accept(|| format!("object {} is missing", stream.object(number)))?;
+
+        // Read the objects that the checkpoint does not cover.
+        let mut recent = stream.list(covers..u64::MAX).await?;
+        recent.retain(|entry| sealed_at.is_none_or(|end| entry.number < end) && entry.length != SEAL_LENGTH);
+        if let Some(number) = sealed_at.and_then(|end| first_missing(covers..end, &recent)) {
+            handle_missing(policy, MissingData::Object(stream.object_key(number)))?;
         }
-        let mut wanted: BTreeSet<PartitionKey> = legs.keys().copied().collect();
-        let is_beginning_gone = covers == 0 && end == u64::MAX && newest.first().is_none_or(|first| first.number > 0);
-        let mut looked = stream.read_heads(newest, (&mut *legs, &mut wanted), missing).await?;
-        if is_beginning_gone {
-            // Of a stream that is over, and so short that it never had a checkpoint, or so old that nothing is left of it.
-            legs.iter_mut().filter(|(key, _)| wanted.contains(key)).for_each(|(_, leg)| leg.search.older_are_gone());
+        let mut pending: BTreeSet<PartitionKey> = replays.keys().copied().collect();
+        let is_start_deleted =
+            covers == 0 && sealed_at.is_none() && recent.first().is_none_or(|first| first.number > 0);
+        let mut objects = stream.read_heads(recent, replays, &mut pending, policy).await?;
+        if is_start_deleted {
+            // The stream has ended, and it either was too short to get a checkpoint or has been deleted entirely.
+            mark_older_deleted(replays, &pending);
         }
-        // What the checkpoint does not name has no older slices.
-        wanted.retain(|key| {
-            let (leg, row) = (legs.get_mut(key), rows.get(key));
-            leg.zip(row).is_some_and(|(leg, row)| leg.search.reaches(row.end) == Older::Matter)
+
+        // Read older objects. A partition that is absent from the checkpoint has no slices in them.
+        pending.retain(|key| {
+            let (replay, last) = (replays.get_mut(key), last_slices.get(key));
+            replay.zip(last).is_some_and(|(replay, last)| replay.scan.reaches(last.end) == Older::Matter)
         });
-        let last = |key: &PartitionKey| {
-            let (leg, row) = (legs.get(key)?, rows.get(key)?);
-            Some(newest_wanted(row.object, (&stream.space, stream.id), leg.reached.as_ref()))
+        let newest_of = |key: &PartitionKey| {
+            let (replay, last) = (replays.get(key)?, last_slices.get(key)?);
+            Some(newest_object_to_read(last.object, &stream.space, stream.id, replay.resume_at.as_ref()))
         };
-        let mut below = wanted.iter().filter_map(last).max().map_or(0, |newest| newest + 1);
-        while below > 0 && !wanted.is_empty() {
+        let mut below = pending.iter().filter_map(newest_of).max().map_or(0, |newest| newest + 1);
+        while below > 0 && !pending.is_empty() {
             let from = below.saturating_sub(u64::try_from(LIST_NAMES_MAX).expect("a small constant"));
             let page = stream.list(from..below).await?;
-            let first = page.first().map_or(below, |object| object.number);
-            let is_cut_short = end != u64::MAX && first > from.max(floor);
-            if is_cut_short {
-                missing.accept(|| format!("objects {from} to {first} of {} are not listed", stream.prefix()))?;
+            let first = page.first().map_or(below, |entry| entry.number);
+            let has_gap = sealed_at.is_some() && first > from.max(floor);
+            if has_gap {
+                handle_missing(policy, MissingData::Objects { prefix: stream.prefix(), from, to: first })?;
             }
-            looked += stream.read_heads(page, (&mut *legs, &mut wanted), missing).await?;
+            objects += stream.read_heads(page, replays, &mut pending, policy).await?;
             below = from;
-            if is_cut_short {
+            if has_gap {
                 below = 0;
-            } else if first > from && stream.begins_at(first).await? {
-                // Retention took all before it.
-                legs.iter_mut()
-                    .filter(|(key, _)| wanted.contains(key))
-                    .for_each(|(_, leg)| leg.search.older_are_gone());
+            } else if first > from && stream.has_nothing_below(first).await? {
+                // Garbage collection has deleted all older objects.
+                mark_older_deleted(replays, &pending);
                 below = 0;
             }
         }
-        info!(stream = stream.prefix(), partitions, looked, "what leaders here lack was looked for");
+        let (partitions, elapsed) = (replays.len(), now() - started_at);
+        info!(stream = stream.prefix(), partitions, objects, ?elapsed, "finished WAL recovery scan");
         Ok(())
     }
 
-    /// Ends the stream of a fenced writer, and gives the number at which it ends: all below stand. Rule: R16.
+    /// Seals the stream of a fenced writer (R16), and returns the number of the lowest seal, which is the end of the
+    /// stream.
     ///
-    /// The writer may still live and go on putting, as many objects ahead as it has PUTs in flight: so twice as many numbers are sealed
-    /// at once, and it cannot outrun them.
-    async fn seal(&self, stream: &GaplessStream, covers: u64) -> Result<u64, String> {
-        if self.gapless.is_open(stream) {
-            return Err("the stream is this broker's own, and not over".to_owned());
+    /// The writer may still be alive, and it can be as many objects ahead as it has PUT slots. Each round therefore
+    /// seals twice that many positions concurrently, so that the writer cannot outrun the seals.
+    async fn seal_stream(&self, stream: &StreamLocation, covers: u64) -> Result<u64, WalReadError> {
+        if self.own_stream.is_writing_to(stream) {
+            return Err(WalReadError::StreamStillOpen);
         }
-        let listed = stream.list(covers..u64::MAX).await?;
-        let mut from = may_end_at(covers, &listed);
+        let entries = stream.list(covers..u64::MAX).await?;
+        let mut from = first_seal_position(covers, &entries);
         if is_planted(Planted::SealedWhereCollected) {
             from = 0;
         }
-        let width = u64::try_from(self.settings.wal.puts_in_flight * 2).expect("usize fits u64");
+        let width = u64::try_from(self.context.config.wal.puts_in_flight * 2).expect("a usize fits in a u64");
         if is_planted(Planted::SealedAtTheTop) {
-            from = listed.last().map_or(covers, |last| last.number + 1 + width);
+            from = entries.last().map_or(covers, |last| last.number + 1 + width);
         }
         loop {
-            let slots: Vec<_> = (from..from + width)
-                .map(|number| {
-                    let (key, bucket) = (stream.object(number), stream.bucket.clone());
-                    (number, spawn(Class::Foreground, bucket.seal_slot(key)))
-                })
-                .collect();
+            let start_seal =
+                |number| spawn(Class::Foreground, put_seal(stream.bucket.clone(), stream.object_key(number)));
+            let attempts: Vec<_> = (from..from + width).map(|number| (number, start_seal(number))).collect();
             let mut lowest = None;
-            for (number, slot) in slots {
-                if slot.await? == Slot::Sealed {
+            for (number, attempt) in attempts {
+                if attempt.await? == Occupant::Seal {
                     lowest = lowest.or(Some(number));
                 }
             }
             if let Some(end) = lowest {
-                info!(stream = stream.prefix(), end, "a gapless object stream is sealed");
+                info!(stream = stream.prefix(), end, "sealed sequenced WAL stream");
                 return Ok(end);
             }
             from += width;
@@ -295,237 +293,249 @@ impl Combiner {
     }
 }
 
-impl GaplessStream {
-    /// In another bucket it would seem empty, and be sealed at its beginning.
-    async fn is_in_its_bucket(&self) -> Result<(), String> {
+impl StreamLocation {
+    /// Verifies the bucket's label. In the wrong bucket the stream would appear empty and be sealed at its start.
+    async fn verify_bucket(&self) -> Result<(), WalReadError> {
         let key = self.space.label();
-        let label = again(patience(), || self.bucket.search.get(&key, 0..LABEL_LENGTH)).await;
-        judge(label, self.bucket.number).map_err(|why| why.to_string())
+        let label = with_retries(request_deadline(), || self.bucket.recovery_store.get(&key, 0..LABEL_LENGTH)).await;
+        Ok(judge(label, self.bucket.index)?)
     }
 
-    /// Reads the heads of these objects, the newest first, for as long as somebody wants more. Gives how many.
+    /// Reads the heads of `entries` from newest to oldest, and removes partitions from `pending` as they complete.
+    /// Returns the number of heads read.
     async fn read_heads(
         &self,
-        mut objects: Vec<Listed>,
-        (legs, wanted): (&mut BTreeMap<PartitionKey, Leg>, &mut BTreeSet<PartitionKey>),
-        missing: Missing,
-    ) -> Result<usize, String> {
-        let count = objects.len();
-        while !objects.is_empty() && !wanted.is_empty() {
-            let oldest = objects.len().saturating_sub(SEARCH_HEADS_AT_ONCE);
-            let keys = Rc::new(wanted.clone());
-            let reads: Vec<_> = objects
-                .drain(oldest..)
-                .rev()
-                .map(|object| {
-                    let (key, bucket) = (self.object(object.number), self.bucket.clone());
-                    let read = bucket.slices_of_run(key, object.length, keys.clone(), missing);
-                    (object.number, spawn(Class::Foreground, read))
-                })
-                .collect();
+        mut entries: Vec<StreamEntry>,
+        replays: &mut EpochReplays,
+        pending: &mut BTreeSet<PartitionKey>,
+        policy: Missing,
+    ) -> Result<usize, WalReadError> {
+        let count = entries.len();
+        while !entries.is_empty() && !pending.is_empty() {
+            let oldest = entries.len().saturating_sub(CONCURRENT_HEAD_READS);
+            let keys = Rc::new(pending.clone());
+            let start_read = |entry: StreamEntry| {
+                let key = self.object_key(entry.number);
+                let read = find_slices(self.bucket.clone(), key, entry.length, keys.clone(), policy);
+                (entry.number, spawn(Class::Foreground, read))
+            };
+            let reads: Vec<_> = entries.drain(oldest..).rev().map(start_read).collect();
             for (number, read) in reads {
                 let (object, slices) = read.await?;
-                for (place, header) in slices {
-                    let leg = legs.get_mut(&header.key).expect("only wanted partitions were read");
-                    if number >= leg.first_object && leg.search.offer(&object, place, &header) == Older::DoNotMatter {
-                        wanted.remove(&header.key);
+                for (index, header) in slices {
+                    let replay = replays.get_mut(&header.key).expect("slices are filtered by the pending partitions");
+                    if number >= replay.first_object && replay.scan.offer(&object, index, &header) == Older::DoNotMatter
+                    {
+                        pending.remove(&header.key);
                     }
                 }
-                wanted.retain(|key| legs.get(key).is_some_and(|leg| leg.first_object < number));
+                pending.retain(|key| replays.get(key).is_some_and(|replay| replay.first_object < number));
             }
         }
-        Ok(count - objects.len())
+        Ok(count - entries.len())
     }
 
-    /// The newest checkpoint of a stream, and how many objects it covers. A young stream has none. In place of a damaged one there is the one
-    /// before it, or none: objects say the same, but for those that were deleted since.
-    async fn newest_checkpoint(&self) -> Result<(u64, Checkpoint), String> {
+    /// Returns the latest valid checkpoint and the number of objects that it covers, or an empty checkpoint if there is
+    /// none.
+    ///
+    /// A corrupt checkpoint can be skipped, because the objects hold the same information unless they have been deleted.
+    async fn latest_checkpoint(&self) -> Result<(u64, Checkpoint), WalReadError> {
         let prefix = self.space.checkpoint_prefix(self.id);
-        let (mut listed, mut pages) = (Vec::new(), Pages::new(&*self.bucket.search, &prefix));
-        // Those before it go one by one, and one whose deletion failed stays: in the end there may be pages of them.
-        loop {
-            let page = again(patience(), async || pages.next().await).await;
-            let Some(page) = page.map_err(|error| error.to_string())? else { break };
-            listed.extend(page);
+        let (mut checkpoints, mut pages) = (Vec::new(), Pages::new(&*self.bucket.recovery_store, &prefix));
+        // The deletion of an old checkpoint is not retried, so there may be several pages of them.
+        while let Some(page) = with_retries(request_deadline(), async || pages.next().await).await? {
+            checkpoints.extend(page);
         }
-        for one in listed.iter().rev() {
-            if let Some(found) = self.read_checkpoint(one).await? {
-                return Ok(found);
+        for listed in checkpoints.iter().rev() {
+            if let Some(checkpoint) = self.read_checkpoint(listed).await? {
+                return Ok(checkpoint);
             }
-            warn!(checkpoint = %one.key, "a checkpoint is damaged: more of its stream has to be read");
+            warn!(checkpoint = %listed.key, "skipping corrupt WAL checkpoint; recovery has to read more objects");
         }
         Ok((0, Checkpoint::default()))
     }
 
-    /// `None`: it is damaged. What comes so is read once more: a bit may have turned on its way.
-    async fn read_checkpoint(&self, listed: &ListedObject) -> Result<Option<(u64, Checkpoint)>, String> {
+    /// Returns `None` if the checkpoint is corrupt. It is downloaded twice before that, in case it was corrupted in
+    /// transit.
+    async fn read_checkpoint(&self, listed: &ListedObject) -> Result<Option<(u64, Checkpoint)>, WalReadError> {
         let covers = self.space.parse_checkpoint(self.id, &listed.key);
         for _ in 0..2 {
-            let read = again(patience(), || self.bucket.search.get(&listed.key, 0..listed.length)).await;
-            let bytes = read.map_err(|error| format!("checkpoint {}: {error}", listed.key))?;
-            if let Some(found) = covers.zip(decode(&bytes)) {
-                return Ok(Some(found));
+            let get = || self.bucket.recovery_store.get(&listed.key, 0..listed.length);
+            let result = with_retries(request_deadline(), get).await;
+            let bytes = result.map_err(|error| WalReadError::Read { key: listed.key.clone(), error })?;
+            if let Some(checkpoint) = covers.zip(decode(&bytes)) {
+                return Ok(Some(checkpoint));
             }
         }
         Ok(None)
     }
 
-    /// Objects and seals with these numbers, in order.
-    async fn list(&self, numbers: Range<u64>) -> Result<Vec<Listed>, String> {
-        let (mut listed, mut from) = (Vec::new(), numbers.start);
+    /// Lists the objects and seals in `numbers`, in ascending order.
+    async fn list(&self, numbers: Range<u64>) -> Result<Vec<StreamEntry>, WalReadError> {
+        let (mut entries, mut from) = (Vec::new(), numbers.start);
         loop {
-            let (page, more) = self.page(from).await?;
+            let (page, more) = self.list_page(from).await?;
             from = page.last().map_or(from, |last| last.number + 1);
             let is_last = page.is_empty() || more == More::No || from >= numbers.end;
-            listed.extend(page.into_iter().filter(|object| numbers.contains(&object.number)));
+            entries.extend(page.into_iter().filter(|entry| numbers.contains(&entry.number)));
             if is_last {
-                return Ok(listed);
+                return Ok(entries);
             }
         }
     }
 
-    /// Whether nothing older is left. Else something is missing in the midst of it, which retention does not take.
-    async fn begins_at(&self, number: u64) -> Result<bool, String> {
-        let (oldest, _) = self.page(0).await?;
+    /// Returns whether the stream has no objects below `number`. Garbage collection deletes only from the start of a
+    /// stream, so it cannot explain a gap that has older objects below it.
+    async fn has_nothing_below(&self, number: u64) -> Result<bool, WalReadError> {
+        let (oldest, _) = self.list_page(0).await?;
         Ok(oldest.first().is_none_or(|oldest| oldest.number >= number))
     }
 
-    async fn page(&self, from: u64) -> Result<(Vec<Listed>, More), String> {
-        let (prefix, after) = (self.prefix(), from.checked_sub(1).map(|before| self.object(before)));
-        let page = again(patience(), || self.bucket.search.list(&prefix, after.as_ref())).await;
-        let page = page.map_err(|error| error.to_string())?;
-        let listed = page.objects.iter().filter_map(|object| {
-            Some(Listed { number: self.space.parse_gapless(self.id, &object.key)?, length: object.length })
+    async fn list_page(&self, from: u64) -> Result<(Vec<StreamEntry>, More), WalReadError> {
+        let (prefix, after) = (self.prefix(), from.checked_sub(1).map(|previous| self.object_key(previous)));
+        let page =
+            with_retries(request_deadline(), || self.bucket.recovery_store.list(&prefix, after.as_ref())).await?;
+        let entries = page.objects.iter().filter_map(|object| {
+            Some(StreamEntry { number: self.space.parse_gapless(self.id, &object.key)?, length: object.length })
         });
-        Ok((listed.collect(), page.more))
+        Ok((entries.collect(), page.more))
     }
 }
 
-impl Bucket {
-    async fn slices_of_run(
-        self: Rc<Self>,
-        key: ObjectKey,
-        length: u64,
-        wanted: Rc<BTreeSet<PartitionKey>>,
-        missing: Missing,
-    ) -> Result<(ObjectPlace, Vec<(usize, SliceHeader)>), String> {
-        let slices = match self.read_head_of(&key, length, patience(), |head| slices_in(head, &wanted)).await {
-            Ok(slices) => slices,
-            Err(Unread::Failed(error)) => return Err(format!("object {key}: {error}")),
-            Err(lost) => {
-                missing.accept(|| format!("object {key}: {lost}"))?;
-                Vec::new()
-            }
-        };
-        Ok((ObjectPlace { bucket: self.number, key }, slices))
-    }
+fn mark_older_deleted(replays: &mut EpochReplays, pending: &BTreeSet<PartitionKey>) {
+    replays.iter_mut().filter(|(key, _)| pending.contains(key)).for_each(|(_, replay)| replay.scan.older_are_gone());
+}
 
-    async fn seal_slot(self: Rc<Self>, key: ObjectKey) -> Result<Slot, String> {
-        let (deadline, mut pause) = (patience(), SEARCH_RETRY);
-        loop {
-            let put = Put { key: key.clone(), parts: vec![seal()], create_only: CreateOnly::Yes };
-            let unanswered = |_| Err(StoreError::late(SEARCH_ATTEMPT));
-            let failed = match timeout(SEARCH_ATTEMPT, self.search.put(put)).await.unwrap_or_else(unanswered) {
-                Ok(()) => return Ok(Slot::Sealed),
-                Err(StoreError::Exists) => match again(deadline, || self.search.get(&key, 0..SEAL_LENGTH)).await {
-                    Ok(bytes) if is_seal(&bytes) => return Ok(Slot::Sealed),
-                    // Or something shorter than any seal: whoever reads the stream says so.
-                    Ok(_) | Err(StoreError::OutOfRange { .. }) => return Ok(Slot::Object),
-                    Err(error) => error,
-                },
+/// Returns an object's slices of `partitions`. `policy` decides whether a missing or corrupt object is an error.
+async fn find_slices(
+    bucket: Rc<Bucket>,
+    key: ObjectKey,
+    length: u64,
+    partitions: Rc<BTreeSet<PartitionKey>>,
+    policy: Missing,
+) -> Result<ObjectSlices, WalReadError> {
+    let skip = |missing| handle_missing(policy, missing).map(|()| Vec::new());
+    let read = read_object_head(&bucket, &key, length, request_deadline(), |head| filter_slices(head, &partitions));
+    let slices = match read.await {
+        Ok(slices) => slices,
+        Err(HeadReadError::Store(error)) => return Err(WalReadError::Read { key, error }),
+        Err(HeadReadError::NotFound) => skip(MissingData::Object(key.clone()))?,
+        Err(HeadReadError::Corrupt(error)) => skip(MissingData::CorruptObject { key: key.clone(), error })?,
+    };
+    Ok((ObjectPlace { bucket: bucket.index, key }, slices))
+}
+
+/// Writes a seal at `key` unless the key already exists, and returns what occupies the key afterwards.
+async fn put_seal(bucket: Rc<Bucket>, key: ObjectKey) -> Result<Occupant, WalReadError> {
+    let (store, deadline) = (&bucket.recovery_store, request_deadline());
+    let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
+    loop {
+        let put = Put { key: key.clone(), parts: vec![seal()], create_only: CreateOnly::Yes };
+        let timed_out = |_| Err(StoreError::late(ATTEMPT_TIMEOUT));
+        let error = match timeout(ATTEMPT_TIMEOUT, store.put(put)).await.unwrap_or_else(timed_out) {
+            Ok(()) => return Ok(Occupant::Seal),
+            Err(StoreError::Exists) => match with_retries(deadline, || store.get(&key, 0..SEAL_LENGTH)).await {
+                Ok(bytes) if is_seal(&bytes) => return Ok(Occupant::Seal),
+                // An object that is shorter than a seal is corrupt, which is reported when its head is read.
+                Ok(_) | Err(StoreError::OutOfRange { .. }) => return Ok(Occupant::Object),
                 Err(error) => error,
-            };
-            if now() + pause >= deadline {
-                return Err(format!("{key} cannot be sealed: {failed}"));
-            }
-            sleep(half_by_chance(pause)).await;
-            pause = (pause * 2).min(SEARCH_RETRY_MAX);
+            },
+            Err(error) => error,
+        };
+        let delay = backoff.next_delay();
+        if now() + delay >= deadline {
+            return Err(WalReadError::Seal { key, error });
         }
+        sleep(half_by_chance(delay)).await;
     }
 }
 
-/// Until when one request is tried: a walk may take as long as it needs, while it gets on.
-fn patience() -> Moment {
-    now() + HISTORY_PATIENCE
+fn request_deadline() -> Moment {
+    now() + REQUEST_TIMEOUT
 }
 
-/// The runs of an order that reach beyond its log, and in which stream each lies.
-fn legs(number: usize, order: &HistoryOrder) -> Vec<(Walk, Leg)> {
-    let mut legs: Vec<(Walk, Leg)> = Vec::new();
-    for (place, run) in order.runs.iter().enumerate() {
-        let below = run.end.or_else(|| order.runs.get(place + 1).map(|next| next.start));
-        let is_forgotten = place + 1 < order.runs.len() && is_planted(Planted::EarlierRunsForgotten);
-        if below.is_some_and(|below| below <= order.from) || is_forgotten {
+/// Plans a replay for each WAL epoch of the request that extends beyond the request's start offset.
+fn plan_replays(request_index: usize, request: &HistoryOrder) -> Vec<(PassKey, EpochReplay)> {
+    let mut replays: Vec<(PassKey, EpochReplay)> = Vec::new();
+    for (epoch_index, epoch) in request.runs.iter().enumerate() {
+        let end = epoch.end.or_else(|| request.runs.get(epoch_index + 1).map(|next| next.start));
+        let is_forgotten = epoch_index + 1 < request.runs.len() && is_planted(Planted::EarlierRunsForgotten);
+        if end.is_some_and(|end| end <= request.from) || is_forgotten {
             continue;
         }
-        let stream = StreamId { broker: run.broker, broker_epoch: run.broker_epoch };
-        let earlier = legs.iter().filter(|((.., other, _), _)| *other == stream).count();
-        let sought = Sought { start: run.start, below, from: order.from };
-        let leg = Leg {
-            order: number,
-            run: place,
-            first_object: run.first_object,
-            floor: if below.is_none() { order.floor } else { 0 },
-            is_last: below.is_none(),
-            reached: order.reached.clone(),
-            search: if order.part == HistoryPart::Newest { RunSearch::newest(sought) } else { RunSearch::new(sought) },
+        let stream = StreamKey::of(epoch);
+        let earlier_passes = replays.iter().filter(|((other, _), _)| other.id == stream.id).count();
+        let range = Sought { start: epoch.start, below: end, from: request.from };
+        let replay = EpochReplay {
+            request_index,
+            epoch_index,
+            first_object: epoch.first_object,
+            floor: if end.is_none() { request.floor } else { 0 },
+            needs_seal: end.is_none(),
+            resume_at: request.reached.clone(),
+            scan: if request.part == HistoryPart::Newest { RunSearch::newest(range) } else { RunSearch::new(range) },
         };
-        legs.push(((run.bucket, run.incarnation, stream, earlier), leg));
+        replays.push(((stream, earlier_passes), replay));
     }
-    legs
+    replays
 }
 
-/// The newest object of a stream that may hold what is looked for, where this one holds the partition's last slice. Pure.
-fn newest_wanted(last: u64, (space, stream): (&KeySpace, StreamId), reached: Option<&ObjectKey>) -> u64 {
-    let reached = reached.and_then(|object| space.parse_gapless(stream, object));
-    reached.map_or(last, |reached| reached.min(last))
+/// Returns the number of the newest object that needs to be read, given that object `last` holds the partition's last
+/// slice. `resume_at` lowers the result only if it belongs to the same stream.
+fn newest_object_to_read(last: u64, space: &KeySpace, stream: StreamId, resume_at: Option<&ObjectKey>) -> u64 {
+    let resume_at = resume_at.and_then(|key| space.parse_gapless(stream, key));
+    resume_at.map_or(last, |number| number.min(last))
 }
 
-/// Whether a log that stood so is one that these runs go on from: no later leadership began before its end. Pure.
-fn is_of(runs: &[Run], log: &LogState) -> bool {
-    let latest = log.epochs.last().map(|(epoch, _)| *epoch);
-    let later = runs.iter().find(|run| Some(run.leader_epoch) > latest);
-    log.start < log.end && later.is_none_or(|later| log.end <= later.start)
+/// Returns whether a checkpointed log state describes a non-empty prefix of the log that `epochs` define. It does not if
+/// a later leader epoch starts below the state's end offset.
+fn is_valid_prefix(epochs: &[Run], state: &LogState) -> bool {
+    let latest = state.epochs.last().map(|(leader_epoch, _)| *leader_epoch);
+    let next = epochs.iter().find(|epoch| Some(epoch.leader_epoch) > latest);
+    state.start < state.end && next.is_none_or(|next| state.end <= next.start)
 }
 
-/// Where a stream may end: at the first number from `covers` on that does not stand. Not where so many objects stand behind it that it must
-/// have stood, since no writer is further ahead: somebody deleted that one, and a seal in its place would end the stream before what
-/// was acknowledged, and leave its writer free to go on.
-fn may_end_at(covers: u64, listed: &[Listed]) -> u64 {
-    let objects = || listed.iter().filter(|object| object.length != SEAL_LENGTH).map(|object| object.number);
-    let ahead_max = u64::try_from(PUTS_IN_FLIGHT_MAX).expect("a small constant");
-    let stood = objects().next_back().map_or(covers, |newest| covers.max((newest + 1).saturating_sub(ahead_max)));
-    let standing =
-        objects().skip_while(|number| *number < stood).zip(stood..).take_while(|(number, next)| number == next);
-    stood + u64::try_from(standing.count()).expect("usize fits u64")
+/// Returns the position at which sealing starts: the first number at or above `covers` that has no object.
+///
+/// A gap is skipped if the objects after it reach further than any writer can be ahead. The missing object must then
+/// have existed and been deleted. A seal in its place would cut off acknowledged records and would not stop the writer.
+fn first_seal_position(covers: u64, entries: &[StreamEntry]) -> u64 {
+    let objects = || entries.iter().filter(|entry| entry.length != SEAL_LENGTH).map(|entry| entry.number);
+    let window = u64::try_from(PUTS_IN_FLIGHT_MAX).expect("a small constant");
+    let published = objects().next_back().map_or(covers, |newest| covers.max((newest + 1).saturating_sub(window)));
+    let contiguous =
+        objects().skip_while(|number| *number < published).zip(published..).take_while(|(number, next)| number == next);
+    published + u64::try_from(contiguous.count()).expect("a usize fits in a u64")
 }
 
-/// The first of these numbers without an object. Those that there are come in order.
-fn first_missing(mut numbers: Range<u64>, objects: &[Listed]) -> Option<u64> {
+/// Returns the first of `numbers` that is absent from `entries`, which must be in ascending order.
+fn first_missing(mut numbers: Range<u64>, entries: &[StreamEntry]) -> Option<u64> {
     if is_planted(Planted::SealedAtTheTop) || is_planted(Planted::SealedWhereCollected) {
         return None;
     }
-    let mut listed = objects.iter().map(|object| object.number);
+    let mut listed = entries.iter().map(|entry| entry.number);
     numbers.find(|number| listed.next() != Some(*number))
 }
 
-/// What was found in several runs, in the order of their offsets. Where objects are gone, so is what lies before them; behind a hole
-/// nothing is taken, nor behind a run of which another search finds the rest.
-fn join(runs: BTreeMap<usize, Continued>, from: Offset) -> Continued {
-    let (slices, marks) = (Vec::new(), Vec::new());
-    let mut joined = Continued { stood: None, end: from, begin: None, slices, marks, hole: None };
-    for (_, run) in runs {
-        if run.begin.is_some() {
-            joined = run;
+/// Concatenates the results of several WAL epochs in offset order.
+///
+/// If the start of an epoch has been garbage collected, the epochs before it are dropped. No slices are added after a
+/// gap, or after a partial result whose remainder the next replay will find.
+fn merge_epochs(epochs: BTreeMap<usize, Continued>, from: Offset) -> Continued {
+    let mut merged =
+        Continued { stood: None, end: from, begin: None, slices: Vec::new(), marks: Vec::new(), hole: None };
+    for epoch in epochs.into_values() {
+        if epoch.begin.is_some() {
+            merged = epoch;
             continue;
         }
-        if joined.hole.is_none() && !joined.is_cut() {
-            joined.slices.extend(run.slices);
-            (joined.marks, joined.hole) = (run.marks, run.hole);
+        if merged.hole.is_none() && !merged.is_cut() {
+            merged.slices.extend(epoch.slices);
+            (merged.marks, merged.hole) = (epoch.marks, epoch.hole);
         }
-        joined.end = run.end;
+        merged.end = epoch.end;
     }
-    joined
+    merged
 }
 
 #[cfg(test)]
@@ -538,66 +548,66 @@ mod tests {
     use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionIndex};
     use sakia_remote::continuation::PlacedSlice;
     use sakia_remote::key::GAPLESS;
+    use sakia_remote::object::SliceHeader;
     use sakia_remote::store::SimulatedBucket;
     use sakia_remote::stream_checkpoint::encode;
 
     use super::*;
-    use crate::remote_wal::combiner::BucketState;
-    use crate::remote_wal::recovery::wal_scan::tests::settings;
+    use crate::remote_wal::recovery::test_support::connect;
 
     #[test]
-    fn the_newest_checkpoint_is_found_behind_more_old_ones_than_a_page_has() {
-        let (world, bucket, wal) = (World::new(1), SimulatedBucket::new(1), settings().wal);
-        let finding = async move {
+    fn latest_checkpoint_is_found_across_listing_pages() {
+        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let test = async move {
             let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
-            let seen = Rc::new(Bucket::new(0, &bucket.client("one"), &wal, BucketState::default()));
-            let stream = GaplessStream { bucket: seen, space: KeySpace::new("p", "i"), id };
-            assert_eq!(stream.newest_checkpoint().await, Ok((0, Checkpoint::default())));
+            let client = connect(&bucket);
+            let stream = StreamLocation { bucket: client, space: KeySpace::new("p", "i"), id };
+            assert_eq!(stream.latest_checkpoint().await, Ok((0, Checkpoint::default())));
             for covers in 1..=2100 {
                 bucket.overwrite(&stream.space.checkpoint(id, covers), encode(&Checkpoint::default()));
             }
-            assert_eq!(stream.newest_checkpoint().await, Ok((2100, Checkpoint::default())));
+            assert_eq!(stream.latest_checkpoint().await, Ok((2100, Checkpoint::default())));
         };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), finding).expect("it ends");
+        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
     }
 
     #[test]
-    fn a_damaged_checkpoint_is_passed_over_for_the_one_before_it_or_none() {
-        let (world, bucket, wal) = (World::new(1), SimulatedBucket::new(1), settings().wal);
-        let finding = async move {
+    fn corrupt_checkpoint_falls_back_to_the_previous_one_or_none() {
+        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let test = async move {
             let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
-            let seen = Rc::new(Bucket::new(0, &bucket.client("one"), &wal, BucketState::default()));
-            let stream = GaplessStream { bucket: seen, space: KeySpace::new("p", "i"), id };
-            let mut damaged = encode(&Checkpoint::default()).to_vec();
-            damaged[10] ^= 1;
+            let client = connect(&bucket);
+            let stream = StreamLocation { bucket: client, space: KeySpace::new("p", "i"), id };
+            let mut corrupt = encode(&Checkpoint::default()).to_vec();
+            corrupt[10] ^= 1;
             bucket.overwrite(&stream.space.checkpoint(id, 7), encode(&Checkpoint::default()));
-            bucket.overwrite(&stream.space.checkpoint(id, 9), damaged.clone().into());
-            assert_eq!(stream.newest_checkpoint().await, Ok((7, Checkpoint::default())));
-            bucket.overwrite(&stream.space.checkpoint(id, 7), damaged.into());
-            assert_eq!(stream.newest_checkpoint().await, Ok((0, Checkpoint::default())));
+            bucket.overwrite(&stream.space.checkpoint(id, 9), corrupt.clone().into());
+            assert_eq!(stream.latest_checkpoint().await, Ok((7, Checkpoint::default())));
+            bucket.overwrite(&stream.space.checkpoint(id, 7), corrupt.into());
+            assert_eq!(stream.latest_checkpoint().await, Ok((0, Checkpoint::default())));
         };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), finding).expect("it ends");
+        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
     }
 
     #[test]
-    fn an_empty_object_is_neither_a_checkpoint_nor_a_seal() {
-        let (world, bucket, wal) = (World::new(1), SimulatedBucket::new(1), settings().wal);
-        let finding = async move {
+    fn empty_object_is_neither_a_checkpoint_nor_a_seal() {
+        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let test = async move {
             let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
-            let seen = Rc::new(Bucket::new(0, &bucket.client("one"), &wal, BucketState::default()));
-            let stream = GaplessStream { bucket: seen.clone(), space: KeySpace::new("p", "i"), id };
+            let client = connect(&bucket);
+            let stream = StreamLocation { bucket: client.clone(), space: KeySpace::new("p", "i"), id };
             bucket.overwrite(&stream.space.checkpoint(id, 7), encode(&Checkpoint::default()));
             bucket.overwrite(&stream.space.checkpoint(id, 9), Bytes::new());
-            assert_eq!(stream.newest_checkpoint().await, Ok((7, Checkpoint::default())));
-            bucket.overwrite(&stream.object(9), Bytes::new());
-            assert!(matches!(seen.clone().seal_slot(stream.object(9)).await, Ok(Slot::Object)));
-            assert!(matches!(seen.seal_slot(stream.object(10)).await, Ok(Slot::Sealed)));
+            assert_eq!(stream.latest_checkpoint().await, Ok((7, Checkpoint::default())));
+            bucket.overwrite(&stream.object_key(9), Bytes::new());
+            assert!(matches!(put_seal(client.clone(), stream.object_key(9)).await, Ok(Occupant::Object)));
+            assert!(matches!(put_seal(client, stream.object_key(10)).await, Ok(Occupant::Seal)));
         };
-        world.block_on(&world.machine("one"), Duration::from_secs(60), finding).expect("it ends");
+        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
     }
 
     #[test]
-    fn the_rest_of_a_run_that_is_left_to_another_search_is_not_stepped_over() {
+    fn merge_stops_after_a_partial_epoch() {
         let slice = |(base, next): &(i64, i64)| PlacedSlice {
             object: ObjectPlace { bucket: 0, key: ObjectKey::new("o") },
             number: 0,
@@ -615,22 +625,23 @@ mod tests {
                 raw_length: 1,
             },
         };
-        let run = |end, slices: &[(i64, i64)]| {
+        let wal_epoch = |end, slices: &[(i64, i64)]| {
             let (end, slices) = (Offset::new(end), slices.iter().map(slice).collect());
             Continued { stood: None, end, begin: None, slices, marks: Vec::new(), hole: None }
         };
-        let joined = |first: &[(i64, i64)]| {
-            let found = join([(0, run(40, first)), (1, run(90, &[(40, 90)]))].into(), Offset::ZERO);
-            (found.end.get(), found.slices.len())
+        let merged = |first: &[(i64, i64)]| {
+            let result =
+                merge_epochs([(0, wal_epoch(40, first)), (1, wal_epoch(90, &[(40, 90)]))].into(), Offset::ZERO);
+            (result.end.get(), result.slices.len())
         };
-        assert_eq!(joined(&[(0, 20), (20, 40)]), (90, 3));
-        assert_eq!(joined(&[(0, 20)]), (90, 1), "the next search begins at 20");
-        assert_eq!(joined(&[]), (90, 1), "the log holds all of the first run");
+        assert_eq!(merged(&[(0, 20), (20, 40)]), (90, 3));
+        assert_eq!(merged(&[(0, 20)]), (90, 1), "the next replay starts at 20");
+        assert_eq!(merged(&[]), (90, 1), "the log holds all of the first wal_epoch");
     }
 
     #[test]
-    fn a_log_is_gone_on_from_where_it_stood_unless_a_later_leader_began_before_that() {
-        let run = |epoch, start| Run {
+    fn checkpointed_log_state_is_rejected_if_a_later_epoch_starts_below_its_end() {
+        let wal_epoch = |epoch, start| Run {
             bucket: 0,
             broker: BrokerId::new(1),
             broker_epoch: BrokerEpoch::new(1),
@@ -640,56 +651,60 @@ mod tests {
             start: Offset::new(start),
             end: None,
         };
-        let runs = [run(1, 0), run(3, 40)];
-        let is_of = |epoch, start, end| {
+        let wal_epochs = [wal_epoch(1, 0), wal_epoch(3, 40)];
+        let is_valid_prefix = |epoch, start, end| {
             let epochs = vec![(LeaderEpoch::new(epoch), Offset::ZERO)];
-            is_of(
-                &runs,
+            is_valid_prefix(
+                &wal_epochs,
                 &LogState { end: Offset::new(end), start: Offset::new(start), epochs, producers: Bytes::new() },
             )
         };
-        assert_eq!([is_of(1, 0, 40), is_of(1, 0, 41), is_of(3, 0, 90)], [true, false, true]);
-        assert!(!is_of(3, 90, 90), "nothing would have to be read later");
+        assert_eq!(
+            [is_valid_prefix(1, 0, 40), is_valid_prefix(1, 0, 41), is_valid_prefix(3, 0, 90)],
+            [true, false, true]
+        );
+        assert!(!is_valid_prefix(3, 90, 90), "the state of an empty log saves no reads");
     }
 
     #[test]
-    fn a_search_goes_on_in_its_stream_where_the_one_before_it_came_to() {
+    fn replay_resumes_only_within_the_same_stream() {
         let space = KeySpace::new("p", "i");
         let stream = |epoch| StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(epoch) };
-        let reached = |epoch, number| space.wal_object(stream(epoch), GAPLESS + number);
-        let newest = |reached: Option<ObjectKey>| newest_wanted(5000, (&space, stream(7)), reached.as_ref());
-        assert_eq!([newest(None), newest(Some(reached(7, 1200)))], [5000, 1200]);
-        assert_eq!(newest(Some(reached(8, 1200))), 5000, "it came to the end of a later one");
-        assert_eq!(newest(Some(reached(7, 5001))), 5000, "which is newer than the checkpoint");
+        let resume_at = |epoch, number| space.wal_object(stream(epoch), GAPLESS + number);
+        let newest = |resume_at: Option<ObjectKey>| newest_object_to_read(5000, &space, stream(7), resume_at.as_ref());
+        assert_eq!([newest(None), newest(Some(resume_at(7, 1200)))], [5000, 1200]);
+        assert_eq!(newest(Some(resume_at(8, 1200))), 5000, "the resume point is in a later stream");
+        assert_eq!(newest(Some(resume_at(7, 5001))), 5000, "the resume point is newer than the checkpoint");
     }
 
     #[test]
-    fn a_stream_ends_where_an_object_never_stood_and_not_where_one_was_deleted() {
+    fn sealing_skips_gaps_left_by_deleted_objects() {
         let end = |numbers: &mut dyn Iterator<Item = u64>| {
-            let listed: Vec<Listed> = numbers.map(|number| Listed { number, length: 1000 }).collect();
-            may_end_at(10, &listed)
+            let listed: Vec<StreamEntry> = numbers.map(|number| StreamEntry { number, length: 1000 }).collect();
+            first_seal_position(10, &listed)
         };
         assert_eq!(end(&mut (0..0)), 10);
         assert_eq!(end(&mut (10..20)), 20);
-        assert_eq!(end(&mut (10..20).chain(21..24)), 20, "later ones were on their way too");
-        assert_eq!(end(&mut (10..20).chain(21..84)), 20, "as many as any writer may have");
+        assert_eq!(end(&mut (10..20).chain(21..24)), 20, "the later objects were uploaded concurrently");
+        assert_eq!(end(&mut (10..20).chain(21..84)), 20, "the gap is within the largest upload window");
         assert_eq!(end(&mut (10..20).chain(21..85)), 85);
         assert_eq!(end(&mut (10..20).chain(21..90).chain(91..93)), 90);
     }
 
     #[test]
-    fn the_first_object_that_is_missing_is_named() {
+    fn first_missing_object_is_reported() {
         let missing = |numbers: &[u64]| {
-            let listed: Vec<Listed> = numbers.iter().map(|number| Listed { number: *number, length: 1000 }).collect();
+            let listed: Vec<StreamEntry> =
+                numbers.iter().map(|number| StreamEntry { number: *number, length: 1000 }).collect();
             first_missing(3..7, &listed)
         };
         assert_eq!([missing(&[3, 4, 5, 6]), missing(&[3, 5, 6]), missing(&[3, 4, 5])], [None, Some(4), Some(6)]);
     }
 
     #[test]
-    fn a_seal_stands_where_a_stream_ends() {
-        let object = |number| Listed { number, length: 1000 };
-        let seal = |number| Listed { number, length: SEAL_LENGTH };
-        assert_eq!(may_end_at(0, &[object(0), object(1), seal(2), object(3), seal(4)]), 2);
+    fn sealing_starts_at_an_existing_seal() {
+        let object = |number| StreamEntry { number, length: 1000 };
+        let seal = |number| StreamEntry { number, length: SEAL_LENGTH };
+        assert_eq!(first_seal_position(0, &[object(0), object(1), seal(2), object(3), seal(4)]), 2);
     }
 }

@@ -1,0 +1,41 @@
+//! Keeps the connections to an idle bucket open.
+//!
+//! The HTTP client closes a connection that has been idle for `CONNECTION_IDLE_MAX`, shortly before the store would. The
+//! next upload, and the downloads that follow it, would then each pay for two round trips, a few milliseconds of CPU
+//! for the TLS handshake and, on S3 Express, a new session. To avoid that, the broker reads the three-byte label of a
+//! bucket whenever the bucket has been idle for ten seconds.
+//!
+//! With one store thread this adds at most 259,200 GET requests per bucket and month, which cost $0.01 on S3 Express
+//! and $0.10 on S3 Standard. Nothing is sent until a partition on this broker uses the remote WAL.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::{now, sleep};
+use sakia_remote::store::label::LABEL_LENGTH;
+
+use super::bucket::Bucket;
+use super::context::CombinerContext;
+
+/// The idle time after which a keepalive request is sent.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const _: () = assert!(KEEPALIVE_INTERVAL.as_secs() < sakia_remote::limits::CONNECTION_IDLE_MAX.as_secs());
+
+/// Runs the keepalive loop of one bucket.
+pub(super) async fn run(context: Rc<CombinerContext>, bucket: Rc<Bucket>) {
+    loop {
+        let idle = now() - bucket.last_used_at.get();
+        if idle < KEEPALIVE_INTERVAL {
+            sleep(KEEPALIVE_INTERVAL - idle).await;
+            continue;
+        }
+        if let Some(space) = context.space().filter(|_| context.bucket_state.is_used()) {
+            // Each store thread has its own connections, and the thread that has waited longest takes the next request.
+            for _ in 0..context.config.wal.store_threads {
+                // An error response keeps the connection open just as well.
+                let _ = bucket.keepalive_store.get(&space.label(), 0..LABEL_LENGTH).await;
+            }
+        }
+        bucket.last_used_at.set(now());
+    }
+}

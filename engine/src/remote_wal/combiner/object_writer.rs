@@ -1,0 +1,161 @@
+//! The upload steps that both WAL streams share: compression, the PUT with retries, and publication to the shards.
+//!
+//! An object holds one PUT slot from the moment its upload starts until its last attempt has finished. Every attempt,
+//! including retries and hedged requests, counts against the PUT rate limit.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::sync::notify::Wake;
+use sakia_io::{LogRateLimiter, blocking, now, random_bytes, wall_clock_ms};
+use sakia_remote::cost::ceiling::{Ceiling, Reach};
+use sakia_remote::frozen::Identity;
+use sakia_remote::key::{KeySpace, StreamId};
+use sakia_remote::object::ObjectId;
+use sakia_remote::pack::FrozenPlan;
+use sakia_remote::store::retry::RetryPolicy;
+use sakia_remote::store::settled::{Again, Unsettled, put_settled};
+use sakia_remote::{FrozenObject, compress};
+use sakia_replication::IndexedSlice;
+use tracing::warn;
+
+use super::bucket::Bucket;
+use super::context::CombinerContext;
+use super::slots::{PutSlots, StreamKind};
+use crate::partition::messages::PublishedSlice;
+use crate::remote_wal::messages::RemoteWalMessage;
+
+/// Uploads WAL objects within the broker's limits on concurrent PUTs and on the PUT rate.
+pub(in crate::remote_wal) struct ObjectWriter {
+    context: Rc<CombinerContext>,
+    pub slots: PutSlots,
+    pub rate_limiter: RefCell<Ceiling>,
+    /// Wakes the combiner when another upload may be able to start.
+    pub notify: Wake,
+    rate_limit_log: LogRateLimiter,
+}
+
+impl ObjectWriter {
+    pub(super) fn new(context: Rc<CombinerContext>) -> Rc<Self> {
+        Rc::new(Self {
+            slots: PutSlots::new(context.config.wal.puts_in_flight),
+            rate_limiter: RefCell::new(Ceiling::new(context.config.wal.ceiling)),
+            notify: Wake::default(),
+            rate_limit_log: LogRateLimiter::default(),
+            context,
+        })
+    }
+
+    /// Returns the earliest time at which the rate limit allows the next PUT.
+    pub fn next_put_at(&self) -> Duration {
+        self.rate_limiter.borrow().next_at()
+    }
+
+    /// Counts a PUT attempt against the rate limit. Objects that are full or cannot wait any longer may exceed it.
+    pub fn record_attempt(&self, at: Duration) {
+        if self.rate_limiter.borrow_mut().put(at) == Reach::Beyond {
+            self.context.metrics.bill.above_ceiling.increment();
+            if let Some(puts) = self.rate_limit_log.record(1, at) {
+                warn!(
+                    puts,
+                    "WAL PUT rate exceeds remote.wal.put.rate.max or the monthly budget, because objects are full or \
+                     would wait longer than a quarter of remote.wal.fallback.after.ms"
+                );
+            }
+        }
+    }
+
+    /// Counts a retry or a hedged request.
+    pub fn record_resend(&self, reason: Again) {
+        self.record_attempt(now().as_duration());
+        if reason == Again::Hedged {
+            self.context.metrics.hedged.with(&["put"]).increment();
+        }
+    }
+
+    /// Creates the identity of a new object.
+    pub fn new_identity(&self, bucket: &Bucket, stream: StreamId, sequence: u64) -> Identity {
+        Identity {
+            object_id: ObjectId::from_bytes(random_bytes()),
+            bucket: bucket.index,
+            stream,
+            sequence,
+            created_at_ms: wall_clock_ms(),
+            metadata_index: self.context.metadata_index(),
+        }
+    }
+
+    /// Uploads an object, then releases the PUT slot that the caller acquired and updates the circuit breaker.
+    ///
+    /// `oldest_at` is the time at which the object's oldest range was enqueued.
+    ///
+    /// # Errors
+    /// - [`PutError::RetriesExhausted`] if no attempt succeeded within `remote.wal.fallback.after.ms`. The object may
+    ///   still be created later.
+    /// - [`PutError::Fenced`] if a seal or another writer's object occupies the key.
+    pub async fn put(
+        &self,
+        kind: StreamKind,
+        bucket: &Bucket,
+        object: &FrozenObject,
+        oldest_at: Duration,
+    ) -> Result<(), Unsettled> {
+        let policy = RetryPolicy { deadline: self.context.config.wal.fallback_after, ..RetryPolicy::default() };
+        let sent_at = now();
+        let on_resend = |reason| self.record_resend(reason);
+        let result = put_settled(&*bucket.upload_store, object, policy, &bucket.put_hedge, on_resend).await;
+        let finished_at = now();
+        self.release_slot(kind);
+        match result {
+            Ok(_) | Err(Unsettled::Fenced { .. }) => bucket.record_success(),
+            Err(Unsettled::GaveUp { .. }) => bucket.record_failure(),
+        }
+        result?;
+
+        let metrics = &self.context.metrics;
+        metrics.put_micros.record_time(finished_at - sent_at);
+        metrics.publish_micros.record_time(finished_at.as_duration().saturating_sub(oldest_at));
+        metrics.objects.increment();
+        metrics.object_bytes.add(u64::from(object.reference().object_length));
+        let first = object.slices().first().map(|slice| slice.header.key);
+        if object.slices().iter().any(|slice| Some(slice.header.key) != first) {
+            metrics.objects_of_several.increment();
+        }
+        Ok(())
+    }
+
+    /// Releases a PUT slot and wakes the combiner, which may start the next upload.
+    pub fn release_slot(&self, kind: StreamKind) {
+        self.slots.release(kind);
+        self.notify.wake();
+    }
+
+    /// Sends the slices of an uploaded object to the shards that own their partitions.
+    pub async fn publish(&self, object: &FrozenObject) {
+        let mut by_shard: BTreeMap<usize, Vec<PublishedSlice>> = BTreeMap::new();
+        for slice in object.slices() {
+            by_shard.entry(slice.shard).or_default().push(PublishedSlice {
+                key: slice.header.key,
+                generation: slice.generation,
+                slice: IndexedSlice::new(object.reference(), &slice.header),
+            });
+        }
+        for (shard, slices) in by_shard {
+            let _ = self.context.shards[shard].send(RemoteWalMessage::Published(slices)).await;
+        }
+    }
+}
+
+/// Builds the final bytes of an object. Slices that are configured for compression are compressed on a blocking thread.
+pub(in crate::remote_wal) async fn freeze(space: &KeySpace, identity: Identity, mut plan: FrozenPlan) -> FrozenObject {
+    if compress::is_wanted(&plan) {
+        plan = blocking(move || {
+            compress::shrink(&mut plan);
+            plan
+        })
+        .await;
+    }
+    FrozenObject::new(space, identity, plan)
+}

@@ -1,0 +1,277 @@
+//! The WAL stream of topics with `remote.wal.ack=replica`.
+//!
+//! Shards enqueue ranges of record batches, the packer combines them into objects, and one task per object uploads it.
+//! Every range goes back to its shard exactly once, either as `Published` or as `Returned`. Followers receive returned
+//! ranges by direct replication (R12), so this stream may have gaps.
+//!
+//! While the bucket's circuit breaker is open, only single probe uploads are sent, and ranges that have waited for
+//! `remote.wal.fallback.after.ms` are returned.
+
+use std::cell::{Ref, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::{Class, LogRateLimiter, now, spawn};
+use sakia_remote::frozen::Identity;
+use sakia_remote::garbage::Garbage;
+use sakia_remote::key::{KeySpace, StreamId};
+use sakia_remote::pack::{FrozenPlan, Offered, PackSettings, Packer, ReadyRange};
+use sakia_remote::store::settled::Unsettled;
+use sakia_remote::{FrozenObject, ObjectReference};
+use sakia_replication::Admission;
+use tracing::{error, warn};
+
+use super::bucket::Bucket;
+use super::context::CombinerContext;
+use super::object_writer::{ObjectWriter, freeze};
+use super::slots::StreamKind;
+use crate::cluster::messages::ControlMessage;
+use crate::partition::messages::ReturnedRange;
+use crate::remote_wal::messages::{Announced, Announcement, LentRanges, RemoteWalMessage};
+use crate::remote_wal::metadata_topic::ordering::ReorderBuffer;
+
+/// The lower bound of the poll interval while uploads are blocked.
+const BLOCKED_POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
+
+/// Queues and uploads the ranges of topics whose writes are acknowledged by replicas.
+pub(in crate::remote_wal) struct PlainStream {
+    context: Rc<CombinerContext>,
+    writer: Rc<ObjectWriter>,
+    packer: RefCell<Packer>,
+    /// `None` until a bucket is selected, and after the stream was fenced.
+    open: RefCell<Option<OpenStream>>,
+    expiry_log: LogRateLimiter,
+    failure_log: LogRateLimiter,
+}
+
+/// The state of the stream under one registration.
+struct OpenStream {
+    id: StreamId,
+    /// The bucket does not change while the registration lasts (R13).
+    bucket: Rc<Bucket>,
+    next_sequence: u64,
+    gc_planner: Garbage,
+    metadata_order: ReorderBuffer,
+}
+
+impl PlainStream {
+    pub(super) fn new(context: Rc<CombinerContext>, writer: Rc<ObjectWriter>, config: PackSettings) -> Rc<Self> {
+        Rc::new(Self {
+            context,
+            writer,
+            packer: RefCell::new(Packer::new(config)),
+            open: RefCell::new(None),
+            expiry_log: LogRateLimiter::default(),
+            failure_log: LogRateLimiter::default(),
+        })
+    }
+
+    pub(super) fn open(&self, bucket: Rc<Bucket>, space: KeySpace, id: StreamId) {
+        let gc_planner = Garbage::new(space, id, self.context.config.wal.retention);
+        let metadata_order = ReorderBuffer::default();
+        *self.open.borrow_mut() = Some(OpenStream { id, bucket, next_sequence: 0, gc_planner, metadata_order });
+    }
+
+    /// Stops uploading until the stream is opened again. Queued ranges stay queued until they expire.
+    pub(super) fn close(&self) {
+        *self.open.borrow_mut() = None;
+    }
+
+    /// Closes the stream because another writer uses the keys of its registration, and asks the control thread to
+    /// register the broker again (R13). Downloads are not affected.
+    pub fn fence(&self, id: StreamId) {
+        if self.open.borrow_mut().take_if(|open| open.id == id).is_none() {
+            // Another upload has already fenced the stream, or the broker has registered again.
+            return;
+        }
+        let control = self.context.control.clone();
+        let message = ControlMessage::StreamOver { broker_epoch: id.broker_epoch };
+        spawn(Class::Foreground, async move {
+            // Sending fails only while the process is exiting.
+            let _ = control.send(message).await;
+        })
+        .detach();
+    }
+
+    pub fn packer(&self) -> Ref<'_, Packer> {
+        self.packer.borrow()
+    }
+
+    /// Calls `f` with the stream's bucket and garbage collection planner. Returns `None` if the stream is closed.
+    pub fn with_gc_planner<T>(&self, f: impl FnOnce(&Rc<Bucket>, &mut Garbage) -> T) -> Option<T> {
+        self.open.borrow_mut().as_mut().map(|open| f(&open.bucket, &mut open.gc_planner))
+    }
+
+    /// Queues ranges for upload. Ranges that do not fit in the queue are returned immediately.
+    pub(super) fn enqueue(&self, LentRanges { ranges, at }: LentRanges) {
+        let mut rejected = Vec::new();
+        for range in ranges {
+            if let Offered::Full(range) = self.packer.borrow_mut().offer(range, at) {
+                rejected.push(range);
+            }
+        }
+        self.return_ranges(rejected);
+    }
+
+    /// Returns the ranges that have waited for `remote.wal.fallback.after.ms` to their shards (R12).
+    pub(super) fn expire(&self, at: Duration) {
+        let Some(cutoff) = at.checked_sub(self.context.config.wal.fallback_after) else { return };
+        let expired = self.packer.borrow_mut().take_expired(cutoff);
+        if !expired.is_empty() {
+            if let Some(ranges) = self.expiry_log.record(expired.len(), at) {
+                warn!(ranges, "records timed out in the WAL upload queue; falling back to direct replication");
+            }
+            self.return_ranges(expired);
+        }
+    }
+
+    /// Returns all queued ranges to their shards.
+    pub(super) fn return_queued(&self) {
+        let queued = self.packer.borrow_mut().take_expired(Duration::MAX);
+        self.return_ranges(queued);
+    }
+
+    /// Returns the time until the stream needs to be polled again, or `None` if nothing is queued.
+    pub(super) fn poll_timeout(&self, at: Duration) -> Option<Duration> {
+        let (packer, wal) = (self.packer.borrow(), &self.context.config.wal);
+        let due = packer.due(at)?;
+        let is_unavailable = self.open.borrow().as_ref().is_none_or(|open| open.bucket.is_breaker_open());
+        if !is_unavailable && self.writer.slots.available() > 0 {
+            return Some(due);
+        }
+        // Uploads are blocked. Poll once per upload interval, and when the oldest range expires.
+        let expiry = packer.oldest_at().map(|oldest| (oldest + wal.fallback_after).saturating_sub(at));
+        Some(expiry.unwrap_or(due).min(wal.interval.max(BLOCKED_POLL_INTERVAL_MIN)))
+    }
+
+    /// Starts to upload the next object if one is due, and returns whether it did. A PUT slot must be free.
+    pub(super) fn maybe_start_upload(self: &Rc<Self>) -> bool {
+        let Some(plan) = self.next_plan() else { return false };
+        self.writer.slots.acquire(StreamKind::Plain);
+        // The identity is assigned here, because another upload may fence the stream before the new task runs.
+        let (bucket, space, identity) = self.next_identity();
+        spawn(Class::Foreground, self.clone().upload(bucket, space, identity, plan)).detach();
+        true
+    }
+
+    fn next_plan(&self) -> Option<FrozenPlan> {
+        let at = now().as_duration();
+        let bucket = self.open.borrow().as_ref()?.bucket.clone();
+        let mut packer = self.packer.borrow_mut();
+        packer.hold(self.writer.next_put_at());
+        if packer.due(at)? > Duration::ZERO {
+            return None;
+        }
+        match bucket.admit(at) {
+            Admission::Refused { .. } => return None,
+            Admission::Go | Admission::Probe => {}
+        }
+        let plan = packer.freeze(at, self.writer.slots.available())?;
+        self.writer.record_attempt(at);
+        Some(plan)
+    }
+
+    /// Allocates the next sequence number. The stream must be open.
+    fn next_identity(&self) -> (Rc<Bucket>, KeySpace, Identity) {
+        let space = self.context.space().expect("a stream is opened only after the broker has registered");
+        let mut open = self.open.borrow_mut();
+        let open = open.as_mut().expect("an object is planned only while the stream is open");
+        let sequence = open.next_sequence;
+        open.next_sequence += 1;
+        open.gc_planner.note(sequence, monotonic_ms());
+        (open.bucket.clone(), space, self.writer.new_identity(&open.bucket, open.id, sequence))
+    }
+
+    /// Uploads one object and reports the outcome to the shards.
+    async fn upload(self: Rc<Self>, bucket: Rc<Bucket>, space: KeySpace, identity: Identity, plan: FrozenPlan) {
+        let oldest_at = plan.oldest_at;
+        let object = freeze(&space, identity, plan).await;
+        let result = self.writer.put(StreamKind::Plain, &bucket, &object, oldest_at).await;
+        self.start_retention(&object);
+        match result {
+            Ok(()) => {
+                self.writer.publish(&object).await;
+                self.send_metadata_records(&object, Some(object.head().clone()));
+            }
+            Err(Unsettled::GaveUp { attempts, last: error }) => {
+                if let Some(objects) = self.failure_log.record(1, now().as_duration()) {
+                    warn!(
+                        object = %object.key(), attempts, objects, %error,
+                        "failed to upload WAL object; falling back to direct replication"
+                    );
+                }
+                self.return_object(&object).await;
+                self.send_metadata_records(&object, None);
+            }
+            Err(error @ Unsettled::Fenced { .. }) => {
+                error!(%error, "WAL stream was fenced; using direct replication until the broker has registered again");
+                self.fence(object.reference().stream());
+                self.return_object(&object).await;
+            }
+        }
+    }
+
+    /// Measures the object's age from the end of its PUT. This also applies to a failed PUT, which may still create the
+    /// object.
+    fn start_retention(&self, object: &FrozenObject) {
+        if let Some(open) = self.open.borrow_mut().as_mut()
+            && open.id == object.reference().stream()
+        {
+            open.gc_planner.note(object.reference().sequence, monotonic_ms());
+        }
+    }
+
+    /// Marks the object as finished, and sends the WAL metadata records that are next in sequence order (R24). `head`
+    /// is `None` if the upload failed.
+    fn send_metadata_records(&self, object: &FrozenObject, head: Option<Bytes>) {
+        let reference = object.reference();
+        let ready = match self.open.borrow_mut().as_mut() {
+            Some(open) if open.id == reference.stream() => open.metadata_order.finish(reference.sequence, head),
+            _ => return,
+        };
+        let ObjectReference { bucket, broker_epoch, .. } = reference;
+        let created =
+            |(sequence, head)| Announcement { bucket, broker_epoch, sequence, what: Announced::Created(head) };
+        self.context.send_metadata_records(ready.into_iter().map(created).collect());
+    }
+
+    /// Returns the ranges of an object that could not be uploaded to their shards.
+    async fn return_object(&self, object: &FrozenObject) {
+        let mut by_shard: BTreeMap<usize, Vec<ReturnedRange>> = BTreeMap::new();
+        for slice in object.slices() {
+            by_shard.entry(slice.shard).or_default().push(ReturnedRange {
+                key: slice.header.key,
+                generation: slice.generation,
+                base: slice.header.base,
+                next: slice.header.next,
+            });
+        }
+        for (shard, ranges) in by_shard {
+            let _ = self.context.shards[shard].send(RemoteWalMessage::Returned(ranges)).await;
+        }
+    }
+
+    /// Returns ranges to their shards. It spawns one task per shard, because the dispatch loop must not wait for a full
+    /// mailbox.
+    fn return_ranges(&self, ranges: Vec<ReadyRange>) {
+        let mut by_shard: BTreeMap<usize, Vec<ReturnedRange>> = BTreeMap::new();
+        for ReadyRange { shard, key, generation, base, next, .. } in ranges {
+            by_shard.entry(shard).or_default().push(ReturnedRange { key, generation, base, next });
+        }
+        for (shard, ranges) in by_shard {
+            let shard = self.context.shards[shard].clone();
+            spawn(Class::Foreground, async move {
+                let _ = shard.send(RemoteWalMessage::Returned(ranges)).await;
+            })
+            .detach();
+        }
+    }
+}
+
+/// Returns the monotonic time in milliseconds. The age of this broker's own objects is measured with it, so that a
+/// change of the wall clock cannot expire them early.
+pub(in crate::remote_wal) fn monotonic_ms() -> i64 {
+    i64::try_from(now().as_duration().as_millis()).expect("the uptime in milliseconds fits in an i64")
+}

@@ -1,0 +1,122 @@
+//! Schedules the uploads of a broker's two WAL streams.
+//!
+//! Topics with `remote.wal.ack=replica` use the [`PlainStream`], and topics with `remote.wal.ack=object` use the
+//! [`SequencedStream`]. Both upload through one [`ObjectWriter`], so they share the PUT slots and the PUT rate limit.
+//!
+//! Nothing is uploaded before the broker is registered, because object keys contain the broker epoch. A stream that was
+//! fenced stays closed until the next registration.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::{Class, LogRateLimiter, now, spawn};
+use sakia_remote::pack::PackSettings;
+use tracing::info;
+
+use super::bucket_selection::{check_other_buckets, select_bucket};
+use super::context::{CombinerContext, Registration};
+use super::object_writer::ObjectWriter;
+use super::plain_stream::PlainStream;
+use super::slots::StreamKind;
+use crate::remote_wal::messages::LentRanges;
+use crate::remote_wal::object_ack::stream::{SequencedStream, StreamLocation};
+
+/// Owns both WAL streams and decides when each uploads its next object.
+pub(in crate::remote_wal) struct Uploader {
+    context: Rc<CombinerContext>,
+    pub writer: Rc<ObjectWriter>,
+    pub plain: Rc<PlainStream>,
+    pub sequenced: Rc<SequencedStream>,
+    /// A shard that has woken the combiner enqueues further ranges without waking it for one upload interval. The
+    /// combiner must therefore check its inbox again by this time.
+    inbox_deadline: Cell<Duration>,
+    selection_log: LogRateLimiter,
+}
+
+impl Uploader {
+    pub(super) fn new(context: &Rc<CombinerContext>) -> Rc<Self> {
+        let wal = &context.config.wal;
+        let packer_config = PackSettings {
+            upload_bytes: wal.upload_bytes,
+            interval: wal.interval,
+            held_max: wal.window_max(),
+            queue_bytes_max: wal.queue_bytes.max(PackSettings::default().object_bytes_max),
+            ..PackSettings::default()
+        };
+        let writer = ObjectWriter::new(context.clone());
+        let plain = PlainStream::new(context.clone(), writer.clone(), packer_config);
+        let sequenced = SequencedStream::new(context.clone(), writer.clone(), plain.clone(), packer_config);
+        Rc::new(Self {
+            context: context.clone(),
+            writer,
+            plain,
+            sequenced,
+            inbox_deadline: Cell::default(),
+            selection_log: LogRateLimiter::default(),
+        })
+    }
+
+    /// Closes the streams of the previous registration, whose leaderships have ended, and opens new streams as soon as
+    /// a bucket is writable.
+    pub(super) fn restart_streams(self: &Rc<Self>, registration: Registration) {
+        self.plain.close();
+        self.sequenced.close();
+        spawn(Class::Foreground, self.clone().open_streams(registration)).detach();
+    }
+
+    async fn open_streams(self: Rc<Self>, registration: Registration) {
+        let Some(bucket) = select_bucket(&self.context, &registration, &self.selection_log).await else { return };
+        let Registration { stream, incarnation, space, .. } = registration;
+        info!(bucket = bucket.index, prefix = space.stream_prefix(stream), "opened WAL stream");
+        self.sequenced.open(StreamLocation { bucket: bucket.clone(), space: space.clone(), id: stream }, incarnation);
+        self.plain.open(bucket.clone(), space.clone(), stream);
+        self.writer.notify.wake();
+        check_other_buckets(&self.context, &space, &bucket).await;
+    }
+
+    pub(super) fn enqueue_plain(&self, batch: LentRanges) {
+        self.extend_inbox_deadline(batch.at);
+        self.plain.enqueue(batch);
+    }
+
+    pub(super) fn enqueue_sequenced(&self, batch: LentRanges) {
+        self.extend_inbox_deadline(batch.at);
+        self.sequenced.enqueue(batch);
+    }
+
+    fn extend_inbox_deadline(&self, sent_at: Duration) {
+        self.inbox_deadline.set(self.inbox_deadline.get().max(sent_at + self.context.config.wal.interval));
+    }
+
+    /// Returns expired ranges to their shards, and starts the uploads that are due while PUT slots are free.
+    pub(super) fn poll(&self) {
+        self.plain.expire(now().as_duration());
+        let start_upload = |kind| match kind {
+            StreamKind::Plain => self.plain.maybe_start_upload(),
+            StreamKind::Sequenced => self.sequenced.maybe_start_upload(),
+        };
+        let slots = &self.writer.slots;
+        while slots.available() > 0 && slots.priority_order().into_iter().any(start_upload) {}
+    }
+
+    /// Returns the time until [`Self::poll`] must be called even if no message or notification arrives.
+    pub(super) fn poll_timeout(&self) -> Option<Duration> {
+        let at = now().as_duration();
+        let inbox = Some(self.inbox_deadline.get()).filter(|deadline| *deadline > at).map(|deadline| deadline - at);
+        [self.plain.poll_timeout(at), self.sequenced.poll_timeout(at), inbox].into_iter().flatten().min()
+    }
+
+    /// Waits for the plain stream's in-flight uploads and returns its queued ranges to the shards.
+    ///
+    /// There is no need to wait for the sequenced stream, because leaders do not acknowledge its records before they
+    /// are published.
+    pub(super) async fn shut_down(&self) {
+        self.poll();
+        while self.writer.slots.in_use(StreamKind::Plain) > 0 {
+            self.writer.notify.wait().await;
+            self.poll();
+        }
+        self.plain.return_queued();
+    }
+}
