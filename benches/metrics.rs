@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use sakia_benches::{Per, holds, time};
-use sakia_engine::counters::BrokerCounters;
-use sakia_engine::counters::replicas::{LedFigures, PartitionFigures};
+use sakia_engine::partition::metrics::{LedFigures, PartitionFigures};
+use sakia_engine::server::metrics::BrokerMetrics;
 use sakia_engine::tiered_storage::{ClientCosts, ClientFamilies};
 use sakia_metrics::{Description, LATENCY_MICROS, Registry, Unit};
 use sakia_remote::cost::S3_STANDARD;
@@ -100,7 +100,7 @@ fn who_pays() -> bool {
 
 fn of_a_large_broker() -> Registry {
     let registry = Registry::new();
-    let counters = BrokerCounters::new(&registry);
+    let counters = BrokerMetrics::new(&registry).replicas;
     let figures = PartitionFigures { bytes: 1 << 33, segments: 9, start: 1 << 30, end: 1 << 40 };
     for topic in 0..2_000 {
         let topic = format!("a-topic-with-a-usual-name-{topic}");

@@ -6,7 +6,7 @@
 pub mod api;
 pub mod cluster;
 pub mod coordinators;
-pub mod counters;
+pub mod metrics;
 pub mod partition;
 pub mod placement;
 pub mod remote_wal;

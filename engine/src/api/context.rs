@@ -8,9 +8,9 @@ use sakia_io::sync::semaphore::Room;
 use sakia_network::remote_read_throttle::RightOfWay;
 
 use super::fetch::{CONSUMER_ANSWER_BYTES, CONSUMER_ANSWER_BYTES_PER_SHARD_MIN};
+use super::metrics::ApiMetrics;
 use crate::cluster::messages::ControlMessage;
 use crate::coordinators::CoordinatorRuntime;
-use crate::counters::BrokerCounters;
 use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::TieredStorage;
 use sakia_config::Settings;
@@ -22,7 +22,7 @@ pub struct ApiContext {
     pub(super) coordinators: Rc<CoordinatorRuntime>,
     /// The control thread, which forwards requests to the controller.
     pub(super) control: Sender<ControlMessage>,
-    pub(super) counters: Arc<BrokerCounters>,
+    pub(super) metrics: Arc<ApiMetrics>,
     pub(super) has_tiered_storage: bool,
     /// Delays responses served from an object store while the shard handles produce or replication traffic.
     pub(super) remote_read_throttle: Rc<RightOfWay>,
@@ -38,7 +38,7 @@ impl ApiContext {
         replicas: Rc<ReplicaManager>,
         coordinators: Rc<CoordinatorRuntime>,
         control: Sender<ControlMessage>,
-        counters: Arc<BrokerCounters>,
+        metrics: Arc<ApiMetrics>,
         tiered: Option<&TieredStorage>,
     ) -> Self {
         let response_bytes = CONSUMER_ANSWER_BYTES / replicas.placement.shard_count();
@@ -47,7 +47,7 @@ impl ApiContext {
             replicas,
             coordinators,
             control,
-            counters,
+            metrics,
             has_tiered_storage: tiered.is_some(),
             remote_read_throttle: tiered.map(TieredStorage::throttle).unwrap_or_default(),
             response_memory: Room::new(response_bytes.max(CONSUMER_ANSWER_BYTES_PER_SHARD_MIN)),

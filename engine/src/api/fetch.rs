@@ -186,7 +186,7 @@ async fn consumer(
                 continue;
             }
         } else if awaits_tier && expired {
-            context.counters.expired_remote_fetches.increment();
+            context.metrics.expired_remote_fetches.increment();
         }
         room.settle(bytes);
         // With less room than it asked for, waiting would not bring it to its minimum.
@@ -203,8 +203,8 @@ async fn consumer(
             };
         }
         drop((results, room));
-        let waiting = &context.counters.waiting;
-        let _waits = Waits::new(if awaits_tier { &waiting.tier_fetch } else { &waiting.fetch });
+        let metrics = &context.metrics;
+        let _waits = Waits::new(if awaits_tier { &metrics.delayed_remote_fetches } else { &metrics.delayed_fetches });
         let _ = request.wait_for(timeout(fetching.deadline - now(), waiter.wait())).await;
     }
 }

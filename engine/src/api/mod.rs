@@ -20,6 +20,7 @@ mod groups;
 mod init_producer_id;
 mod list_offsets;
 mod metadata;
+pub mod metrics;
 mod offset_for_leader_epoch;
 mod produce;
 mod replica_fetch;
@@ -42,7 +43,7 @@ use sakia_protocol::topic_ref::TopicRef;
 use sakia_replication::fetch_table::FetchTable;
 use tracing::debug;
 
-use crate::counters::requests::RequestCounters;
+use crate::api::metrics::RequestMetrics;
 use errors::Errors;
 
 pub use context::ApiContext;
@@ -86,9 +87,9 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
 pub struct BrokerApi {
     context: Rc<ApiContext>,
     /// In the order of `SUPPORTED`; last whatever else was asked. Handles are kept: counting takes no lock.
-    counters: Vec<RequestCounters>,
+    counters: Vec<RequestMetrics>,
     /// Fetches once more: those of consumers, and those of replicas.
-    fetches: [RequestCounters; 2],
+    fetches: [RequestMetrics; 2],
     /// Answers of this shard that wait for their turn.
     in_line: Gauge,
 }
@@ -98,9 +99,9 @@ impl BrokerApi {
     #[must_use]
     pub fn new(context: Rc<ApiContext>) -> Rc<Self> {
         let names = SUPPORTED.iter().map(|(key, ..)| key.name()).chain(["other"]);
-        let counters = names.map(|name| context.counters.requests.of(name)).collect();
-        let fetches = ["FetchConsumer", "FetchFollower"].map(|name| context.counters.requests.of(name));
-        let in_line = context.counters.waiting.answers.with(&[&context.replicas.id.index().to_string()]);
+        let counters = names.map(|name| context.metrics.requests.of(name)).collect();
+        let fetches = ["FetchConsumer", "FetchFollower"].map(|name| context.metrics.requests.of(name));
+        let in_line = context.metrics.response_queue_size.with(&[&context.replicas.id.index().to_string()]);
         Rc::new(Self { context, counters, fetches, in_line })
     }
 }
@@ -120,11 +121,11 @@ impl Dispatch for BrokerApi {
 
     fn answered(&self, answered: &Answered) {
         let place = SUPPORTED.iter().position(|(key, ..)| *key == answered.request).unwrap_or(SUPPORTED.len());
-        self.counters[place].count(answered);
+        self.counters[place].record(answered);
         if answered.request == ApiKey::Fetch {
-            self.fetches[usize::from(answered.is_of_replica)].time(answered);
+            self.fetches[usize::from(answered.is_of_replica)].record_time(answered);
         }
-        self.context.counters.sockets.count(answered);
+        self.context.metrics.sockets.count(answered);
     }
 
     fn in_line(&self) -> Option<Waits> {
@@ -132,7 +133,7 @@ impl Dispatch for BrokerApi {
     }
 
     fn refused(&self) {
-        self.context.counters.bad_connections.increment();
+        self.context.metrics.bad_connections.increment();
     }
 }
 

@@ -73,11 +73,11 @@ pub(super) async fn answer(
     if let Response::Pieces(pieces) = &response {
         let whole: usize = pieces.iter().map(bytes::Bytes::len).sum();
         let control = u64::try_from(whole.saturating_sub(records)).unwrap_or(0);
-        context.counters.replication_control_bytes_out.add(control);
+        context.metrics.replication_control_bytes_out.add(control);
         if context.replicas.is_in_other_zone(replica.id) {
             let asked = u64::try_from(request.frame.len()).unwrap_or(0);
-            context.counters.bill.control_bytes.add(asked + control);
-            context.counters.bill.record_bytes.add(u64::try_from(records).unwrap_or(0));
+            context.metrics.cost.control_bytes.add(asked + control);
+            context.metrics.cost.record_bytes.add(u64::try_from(records).unwrap_or(0));
         }
     }
     response

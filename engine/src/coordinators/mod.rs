@@ -9,6 +9,7 @@
 //! - The result of an append from an earlier leader epoch is dropped, because that coordinator has resigned.
 
 mod loading;
+pub mod metrics;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -29,10 +30,9 @@ use sakia_protocol::ids::{LeaderEpoch, PartitionIndex, PartitionKey};
 use tracing::debug;
 
 use super::partition::{Appending, Partition};
-use crate::counters::replicas::GroupGauges;
 use crate::partition::messages::{Acks, Refusal};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
-use crate::server::shard_metrics::number;
+use metrics::CoordinatorMetrics;
 
 /// The maximum record bytes in one batch. A larger append is split into several batches. A single larger record is
 /// rejected with `MESSAGE_TOO_LARGE`, because followers could not fetch it.
@@ -149,14 +149,10 @@ impl CoordinatorRuntime {
         }
     }
 
-    /// Shows how many groups there are here.
-    pub(crate) fn show(&self, gauges: &GroupGauges, shard: &str) {
-        let (in_state, offsets) = self.coordinators.borrow().count();
-        for (gauges, count) in gauges.in_state.iter().zip(in_state) {
-            gauges.with(&[shard]).set(number(count));
-        }
-        gauges.groups.with(&[shard]).set(number(in_state.iter().sum()));
-        gauges.offsets.with(&[shard]).set(number(offsets));
+    /// Updates this shard's gauges. `shard` is the label value.
+    pub(crate) fn publish_metrics(&self, metrics: &CoordinatorMetrics, shard: &str) {
+        let (groups_by_state, offsets) = self.coordinators.borrow().count();
+        metrics.publish(shard, groups_by_state, offsets);
     }
 
     fn is_leader_in(&self, key: PartitionKey, epoch: LeaderEpoch) -> bool {

@@ -16,6 +16,7 @@ pub mod leader;
 pub mod leadership_transfer;
 pub mod log_start;
 pub mod messages;
+pub mod metrics;
 pub mod object_ack;
 pub mod read;
 pub mod read_replica;
@@ -41,10 +42,10 @@ use sakia_protocol::planted::{Planted, is_planted};
 
 use tracing::info;
 
-use crate::counters::TopicCounters;
-use crate::counters::replicas::PartitionFigures;
 use crate::partition::delayed::{Reached, Until, Waiters};
 use crate::partition::messages::FetcherMessage;
+use crate::partition::metrics::PartitionFigures;
+use crate::partition::metrics::TopicCounters;
 use crate::replica_manager::ReplicaManager;
 use sakia_config::TopicSettings;
 use sakia_io::sync::notify::Wake;

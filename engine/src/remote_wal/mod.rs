@@ -6,6 +6,7 @@ mod downloader;
 pub mod gc;
 pub mod messages;
 pub mod metadata_topic;
+pub mod metrics;
 pub mod object_ack;
 pub mod recovery;
 mod service;

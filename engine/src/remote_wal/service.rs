@@ -18,6 +18,7 @@ use sakia_replication::IndexedSlice;
 use super::gc::shard_queries;
 use super::messages::{CombinerMessage, RemoteWalMessage};
 use super::metadata_topic::writer;
+use super::metrics::RemoteWalMetrics;
 use super::object_ack::backfill::Backfill;
 use super::object_ack::{backfill, disk_upload, log_start, recovery};
 use super::slice_reader::SliceReader;
@@ -36,6 +37,7 @@ pub struct RemoteWal {
     pub(super) replicas: Rc<ReplicaManager>,
     /// The remote WAL services of all shards, by shard number.
     pub(super) shards: Arc<[Sender<RemoteWalMessage>]>,
+    pub(super) metrics: Arc<RemoteWalMetrics>,
     pub(super) tiered: TieredView,
     pub(super) slice_reader: SliceReader,
     /// Limits how many logs are backfilled at once.
@@ -69,6 +71,7 @@ impl RemoteWal {
         tiered: Option<Rc<TieredStorage>>,
         shards: Arc<[Sender<RemoteWalMessage>]>,
         combiner: Option<Sender<CombinerMessage>>,
+        metrics: Arc<RemoteWalMetrics>,
     ) -> Rc<Self> {
         let service = Rc::new(Self {
             tiered: TieredView::new(tiered),
@@ -78,6 +81,7 @@ impl RemoteWal {
             partitions: RefCell::default(),
             replicas,
             shards,
+            metrics,
         });
         service.replicas.wal_hooks.install(&service);
         service
@@ -104,7 +108,7 @@ impl RemoteWal {
             }
             RemoteWalMessage::Downloaded(slices) => replicas.handle(ReplicaMessage::Replicated(slices)),
             RemoteWalMessage::Announce(objects) => writer::submit(self, objects),
-            RemoteWalMessage::WriteAnnouncements { key, objects } => writer::append(replicas, key, &objects),
+            RemoteWalMessage::WriteAnnouncements { key, objects } => writer::append(self, key, &objects),
             RemoteWalMessage::AreFree { slices, reply } => {
                 let _ = reply.send(shard_queries::are_deletable(replicas, &slices));
             }

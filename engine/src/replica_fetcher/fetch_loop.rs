@@ -130,8 +130,7 @@ fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<Peer>> {
     let (_, host, port, _) = replicas.addresses_of(vec![fetcher.leader]).pop()?;
     let client_id = format!("sakia-replica-{}", replicas.settings.node_id);
     let address = PeerAddress { host, port, client_id, answer_bytes_max: PEER_ANSWER_BYTES_MAX };
-    let sent_bytes = replicas.counters.replication_control_bytes_out.clone();
-    Some(Rc::new(Peer::new(address, Class::Foreground).counted(sent_bytes)))
+    Some(Rc::new(Peer::new(address, Class::Foreground).counted(fetcher.sent_bytes.clone())))
 }
 
 /// Why a session ended.

@@ -19,12 +19,12 @@ use std::rc::Rc;
 
 use sakia_io::sync::notify::Wake;
 use sakia_io::{Backoff, Class, Moment, Sender, spawn};
+use sakia_metrics::Counter;
 use sakia_protocol::ids::{BrokerId, PartitionKey};
 
 use crate::partition::messages::{FetcherMessage, FetcherUpdate, Followed};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use download::WantedObject;
-
 use download_budget::DownloadBudget;
 pub use download_budget::Place;
 
@@ -33,6 +33,8 @@ pub struct ReplicaFetcherManager {
     replicas: Rc<ReplicaManager>,
     /// The downloader's mailbox, or `None` if the remote WAL is disabled.
     downloads: Option<Sender<Vec<WantedObject>>>,
+    /// Counts the bytes of fetch requests.
+    sent_bytes: Counter,
     by_leader: RefCell<BTreeMap<BrokerId, Rc<Fetcher>>>,
 }
 
@@ -47,6 +49,7 @@ struct FetchedPartition {
 struct Fetcher {
     leader: BrokerId,
     downloads: Option<Sender<Vec<WantedObject>>>,
+    sent_bytes: Counter,
     entries: RefCell<BTreeMap<PartitionKey, FetchedPartition>>,
     /// Notified when a partition's fetch state or the leader's address may have changed.
     wake: Wake,
@@ -75,8 +78,12 @@ impl ReplicaListener for ReplicaFetcherManager {
 
 impl ReplicaFetcherManager {
     #[must_use]
-    pub fn new(replicas: Rc<ReplicaManager>, downloads: Option<Sender<Vec<WantedObject>>>) -> Self {
-        Self { replicas, downloads, by_leader: RefCell::default() }
+    pub fn new(
+        replicas: Rc<ReplicaManager>,
+        downloads: Option<Sender<Vec<WantedObject>>>,
+        sent_bytes: Counter,
+    ) -> Self {
+        Self { replicas, downloads, sent_bytes, by_leader: RefCell::default() }
     }
 
     /// Applies an update from a follower partition, and starts the fetcher for its leader if necessary.
@@ -116,6 +123,7 @@ impl ReplicaFetcherManager {
             let fetcher = Rc::new(Fetcher {
                 leader,
                 downloads: self.downloads.clone(),
+                sent_bytes: self.sent_bytes.clone(),
                 entries: RefCell::default(),
                 wake: Wake::default(),
                 needs_new_session: Cell::new(false),

@@ -6,6 +6,7 @@
 //!
 //! Invariant: a shard owns its state; nothing here is locked or shared. No borrow lives across an await.
 
+mod gauges;
 pub mod isr_proposals;
 pub mod listener;
 pub mod log_dir;
@@ -37,9 +38,9 @@ use sakia_replication::WalIndex;
 use tracing::warn;
 
 use crate::cluster::messages::ControlMessage;
-use crate::counters::BrokerCounters;
 use crate::partition::Partition;
 use crate::partition::messages::{LogAnswer, Question, ReadResult, Refusal};
+use crate::partition::metrics::ReplicaMetrics;
 use crate::partition::remote_reader::RemoteReaderSlot;
 use crate::placement::{Placement, ShardId};
 use crate::remote_wal::combiner::BucketState;
@@ -68,7 +69,7 @@ pub struct ReplicaManager {
     /// What is to be told to other threads.
     pub outbox: Rc<Outbox>,
     /// What is counted.
-    pub counters: Arc<BrokerCounters>,
+    pub counters: Arc<ReplicaMetrics>,
     /// References of recent objects (R8).
     pub index: RefCell<WalIndex>,
     /// Partitions with bytes to lend.
@@ -102,8 +103,6 @@ pub struct ReplicaManager {
     pub(crate) tails_freed_at: Cell<Option<Moment>>,
     /// Hand-overs under way: producers are sent to whoever leads next. That before a stop never ends.
     pub(crate) handing_over: Cell<u32>,
-    /// When it was last shown how much of its time this shard waits, and how long it had by then.
-    pub(crate) shown_idle: Cell<(Moment, Duration)>,
     /// The shard ends: no more roles are brought about.
     pub(crate) stopping: Cell<bool>,
 }

@@ -89,7 +89,7 @@ impl ReplicaManager {
             pending.push((batch.row, self.begin(&batch, order.acks)));
         }
         let (acks, limit, reply) = (order.acks, order.timeout, order.reply);
-        let waits = (acks == Acks::All).then(|| Waits::new(&self.counters.waiting.produce));
+        let waits = (acks == Acks::All).then(|| Waits::new(&self.counters.delayed_produces));
         spawn(Class::Foreground, async move {
             let deadline = now() + limit;
             let mut results = Vec::with_capacity(pending.len());

@@ -17,8 +17,9 @@ pub mod http;
 mod log_dir;
 mod log_dir_identity;
 mod mailboxes;
+pub mod metrics;
+pub mod metrics_reference;
 mod shard;
-pub(crate) mod shard_metrics;
 #[cfg(test)]
 mod shard_tests;
 mod threads;
@@ -47,12 +48,12 @@ use crate::cluster as broker;
 use crate::cluster::messages::ControlMessage;
 use crate::cluster::store_capabilities::Confirming;
 use crate::cluster::{BrokerControl, hand_over};
-use crate::counters::BrokerCounters;
 use crate::remote_wal::combiner::BucketState;
 use crate::remote_wal::messages::CombinerMessage;
 use crate::server::http::StatusPage;
 use crate::server::log_dir::MAX_CHECKPOINT_REQUESTS;
-use crate::tiered_storage::{SharedTier, TierStore, TieredStorageMetrics};
+use crate::server::metrics::BrokerMetrics;
+use crate::tiered_storage::{SharedTier, TierStore};
 use log_dir::LogDir;
 use mailboxes::{Mailboxes, ShardMessage};
 use threads::{CombinerResources, ShardResources, ThreadHandles, Threads, halt, stop_combiner, stop_shards};
@@ -244,14 +245,13 @@ async fn run_broker(start: BrokerStart, stop: Signal, handles: ThreadHandles) ->
         confirming,
         image: Rc::default(),
     };
-    let counters = Arc::new(BrokerCounters::new(&registry));
-    let tier_metrics = TieredStorageMetrics::new(&registry);
-    let tier = tier.map(|store| SharedTier::new(store, &settings.tier, tier_metrics));
+    let metrics = Arc::new(BrokerMetrics::new(&registry));
+    let tier = tier.map(|store| SharedTier::new(store, &settings.tier, metrics.tiered_storage.clone()));
     let threads = Threads {
         spawner: &*spawner,
         settings: &settings,
         mailboxes: &mailboxes,
-        counters: counters.clone(),
+        metrics,
         bucket: BucketState::default(),
         failure: &failure,
         handles: &handles,

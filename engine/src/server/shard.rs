@@ -9,10 +9,11 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
+use std::time::Duration;
 
 use sakia_config::Settings;
 use sakia_io::sync::semaphore::Room;
-use sakia_io::{Arena, Class, Listener, Receiver, Reply, Sender, Signal, idle_time, now, spawn};
+use sakia_io::{Arena, Class, Listener, Receiver, Reply, Sender, Signal, sleep, spawn};
 use sakia_metadata::Image;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::connection::ConnectionLimits;
@@ -22,7 +23,6 @@ use tracing::error;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::api::{ApiContext, BrokerApi};
 use crate::coordinators::CoordinatorRuntime;
-use crate::counters::BrokerCounters;
 use crate::partition::read::COLD_READS_MAX;
 use crate::partition::remote_reader::RemoteReaderSlot;
 use crate::partition::wal_hooks::WalHooks;
@@ -36,7 +36,11 @@ use crate::replica_manager::messages::ShardCheckpoint;
 use crate::replica_manager::outbox::Outbox;
 use crate::replica_manager::producer_order::InTurn;
 use crate::replica_manager::{FolderState, Lending, ReplicaManager};
+use crate::server::metrics::{BrokerMetrics, IdleSampler, ReportedState};
 use crate::tiered_storage::{SharedTier, TieredStorage};
+
+/// Interval between updates of the gauges.
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a shard starts with.
 pub(super) struct ShardStart {
@@ -48,8 +52,7 @@ pub(super) struct ShardStart {
     pub inbox: Receiver<ShardMessage>,
     /// The other threads.
     pub mailboxes: Mailboxes,
-    /// What is counted.
-    pub counters: Arc<BrokerCounters>,
+    pub metrics: Arc<BrokerMetrics>,
     /// The data folder.
     pub folder: FolderState,
     /// Where clients are served.
@@ -77,6 +80,9 @@ struct Shard {
     tiered: Option<Rc<TieredStorage>>,
     fetchers: Rc<ReplicaFetcherManager>,
     coordinators: Rc<CoordinatorRuntime>,
+    metrics: Arc<BrokerMetrics>,
+    /// This shard's own mailbox, for reporting its size.
+    mailbox: Sender<ShardMessage>,
 }
 
 impl Shard {
@@ -90,18 +96,23 @@ impl Shard {
             tiered.clone(),
             mailboxes.to_shards(ShardMessage::RemoteWal),
             mailboxes.combiner.clone(),
+            start.metrics.remote_wal.clone(),
         );
-        let fetchers =
-            Rc::new(ReplicaFetcherManager::new(replicas.clone(), mailboxes.to_combiner(CombinerMessage::Get)));
+        let fetchers = Rc::new(ReplicaFetcherManager::new(
+            replicas.clone(),
+            mailboxes.to_combiner(CombinerMessage::Get),
+            start.metrics.fetcher_sent_bytes.clone(),
+        ));
         replicas.add_listener(&fetchers);
         let coordinators =
             Rc::new(CoordinatorRuntime::new(replicas.clone(), mailboxes.to_shards(ShardMessage::Coordinator)));
         replicas.add_listener(&coordinators);
-        Self { replicas, remote_wal, tiered, fetchers, coordinators }
+        let (metrics, mailbox) = (start.metrics.clone(), mailboxes.shards[start.id.index()].clone());
+        Self { replicas, remote_wal, tiered, fetchers, coordinators, metrics, mailbox }
     }
 
     /// Spawns the tasks that run for as long as the shard does.
-    fn spawn_tasks(&self) {
+    fn spawn_tasks(self: &Rc<Self>) {
         let replicas = &self.replicas;
         spawn(Class::Foreground, replicas.outbox.clone().run()).detach();
         spawn(Class::Foreground, replicas.clone().lend()).detach();
@@ -110,9 +121,31 @@ impl Shard {
         spawn(Class::Background, self.coordinators.clone().run_offset_expiration_loop()).detach();
         spawn(Class::Background, replicas.clone().look_after_replicas()).detach();
         spawn(Class::Background, replicas.clone().look_after_logs()).detach();
-        spawn(Class::Background, replicas.clone().show(self.coordinators.clone())).detach();
+        spawn(Class::Background, self.clone().run_metrics_loop()).detach();
         if let Some(tiered) = &self.tiered {
             tiered.start();
+        }
+    }
+
+    /// Periodically updates the gauges of this shard. Shard 0 also reports the state of the broker.
+    async fn run_metrics_loop(self: Rc<Self>) {
+        let (metrics, shard) = (&self.metrics.server, self.replicas.id.index());
+        let (label, mut idle) = (shard.to_string(), IdleSampler::new());
+        loop {
+            self.replicas.publish_metrics();
+            self.coordinators.publish_metrics(&self.metrics.coordinators, &label);
+            metrics.set_mailbox_size(&label, self.mailbox.len());
+            if let Some(ratio) = idle.sample() {
+                metrics.set_idle_ratio(&label, ratio);
+            }
+            if shard == 0 {
+                metrics.set_state(match self.replicas.broker_epoch() {
+                    _ if self.replicas.is_shutting_down() => ReportedState::ShuttingDown,
+                    Some(_) => ReportedState::Running,
+                    None => ReportedState::Starting,
+                });
+            }
+            sleep(METRICS_INTERVAL).await;
         }
     }
 
@@ -148,7 +181,7 @@ fn new_replica_manager(start: &ShardStart) -> Rc<ReplicaManager> {
         control: mailboxes.control.clone(),
         listeners: Listeners::default(),
         placement,
-        counters: start.counters.clone(),
+        counters: start.metrics.replicas.clone(),
         index: RefCell::new(WalIndex::new(settings.node_id, settings.wal_index_bytes / shards)),
         lending: Lending::default(),
         in_turn: InTurn::default(),
@@ -169,7 +202,6 @@ fn new_replica_manager(start: &ShardStart) -> Rc<ReplicaManager> {
         generation: Cell::new(0),
         tails_freed_at: Cell::default(),
         handing_over: Cell::new(0),
-        shown_idle: Cell::new((now(), idle_time())),
         stopping: Cell::new(false),
         settings: settings.clone(),
     })
@@ -177,14 +209,14 @@ fn new_replica_manager(start: &ShardStart) -> Rc<ReplicaManager> {
 
 /// Runs a shard until it is stopped.
 pub(super) async fn run(start: ShardStart) {
-    let shard = Shard::new(&start);
+    let shard = Rc::new(Shard::new(&start));
     let reconciling = spawn(Class::Foreground, shard.replicas.clone().reconcile(start.applied));
     shard.spawn_tasks();
     let context = ApiContext::new(
         shard.replicas.clone(),
         shard.coordinators.clone(),
         start.mailboxes.control,
-        start.counters.clone(),
+        start.metrics.api.clone(),
         shard.tiered.as_deref(),
     );
     let settings = &start.settings;
@@ -193,7 +225,7 @@ pub(super) async fn run(start: ShardStart) {
         max_connections: settings.connections_max,
         open_connections: start.connections,
         next_connection_id: start.sessions,
-        metrics: Some(start.counters.sockets.clone()),
+        metrics: Some(start.metrics.api.sockets.clone()),
     };
     let acceptor = Acceptor::new(BrokerApi::new(Rc::new(context)), config);
     for address in start.listen {

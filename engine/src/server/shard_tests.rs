@@ -61,7 +61,6 @@ use sakia_replication::read_ahead::Through;
 
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
-use crate::counters::BrokerCounters;
 use crate::partition::messages::{
     Acks, ConsumerReader, FetcherMessage, FetcherUpdate, Followed, PartitionRead, Produced, ReadResult, Refusal,
     ReplicaReader, Replicated, ReplicatedBytes,
@@ -73,6 +72,7 @@ use crate::replica_manager::FolderState;
 use crate::replica_manager::messages::{
     FetchOrder, ProduceBatch, ProduceOrder, Reader, ReplicaMessage, ShardCheckpoint,
 };
+use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::{ShardStart, run};
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -135,7 +135,7 @@ impl Rig {
         let failure = Signal::new();
         let settings = Arc::new(settings());
         let registry = Registry::new();
-        let counters = Arc::new(BrokerCounters::new(&registry));
+        let metrics = Arc::new(BrokerMetrics::new(&registry));
         let applied: Vec<_> = (0..real).map(|_| Arc::new(AtomicI64::new(-1))).collect();
         let played_count = inboxes.len() - real;
         for (number, inbox) in inboxes.split_off(played_count).into_iter().enumerate() {
@@ -144,7 +144,7 @@ impl Rig {
                 settings: settings.clone(),
                 inbox,
                 mailboxes: mailboxes.clone(),
-                counters: counters.clone(),
+                metrics: metrics.clone(),
                 folder: folder.clone(),
                 listen: vec![SocketAddr::from(([0, 0, 0, 0], PORT))],
                 checkpoint: checkpoint.clone(),

@@ -14,7 +14,6 @@ use super::error::ServerError;
 use super::log_dir::merge_checkpoint;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use super::{StoreFactory, shard};
-use crate::counters::BrokerCounters;
 use crate::placement::ShardId;
 use crate::remote_wal::combiner;
 use crate::remote_wal::combiner::{BucketState, CombinerStart};
@@ -22,6 +21,7 @@ use crate::remote_wal::messages::CombinerMessage;
 use crate::replica_manager::FolderState;
 use crate::replica_manager::messages::ShardCheckpoint;
 use crate::server::SHUTDOWN_TIMEOUT;
+use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::ShardStart;
 use crate::tiered_storage::SharedTier;
 
@@ -33,7 +33,7 @@ pub(super) struct Threads<'a> {
     pub(super) spawner: &'a dyn Spawner,
     pub(super) settings: &'a Arc<Settings>,
     pub(super) mailboxes: &'a Mailboxes,
-    pub(super) counters: Arc<BrokerCounters>,
+    pub(super) metrics: Arc<BrokerMetrics>,
     pub(super) bucket: BucketState,
     pub(super) failure: &'a Signal,
     pub(super) handles: &'a ThreadHandles,
@@ -73,7 +73,7 @@ impl Threads<'_> {
                 settings: self.settings.clone(),
                 inbox,
                 mailboxes: self.mailboxes.clone(),
-                counters: self.counters.clone(),
+                metrics: self.metrics.clone(),
                 folder: resources.folder.clone(),
                 checkpoint: resources.checkpoint.clone(),
                 listen: resources.listen.clone(),
@@ -100,7 +100,7 @@ impl Threads<'_> {
             inbox,
             shards: self.mailboxes.to_shards(ShardMessage::RemoteWal),
             control: self.mailboxes.control.clone(),
-            counters: self.counters.clone(),
+            counters: self.metrics.remote_wal.clone(),
             metadata_index,
             prefix,
             bucket: self.bucket.clone(),

@@ -8,7 +8,8 @@ use sakia_metrics::{Gauge, Gauges, Registry, Unit};
 
 use super::cost_attribution::ClientFamilies;
 use super::task_metrics::TierWork;
-use crate::counters::per_topic;
+use crate::metrics::cost::BillCounters;
+use crate::metrics::{per_topic, purgatory_size};
 
 /// The tiered storage metrics of a broker, shared by its shards. They are registered even if tiered storage is
 /// disabled.
@@ -16,6 +17,9 @@ pub struct TieredStorageMetrics {
     pub(super) clients: ClientFamilies,
     pub(super) topics: TierGauges,
     pub(super) tasks: Arc<TierWork>,
+    pub(super) cost: BillCounters,
+    /// `ListOffsets` requests that are waiting for a search in tiered storage.
+    pub(super) delayed_searches: Gauge,
 }
 
 impl TieredStorageMetrics {
@@ -26,6 +30,8 @@ impl TieredStorageMetrics {
             clients: ClientFamilies::new(registry),
             topics: TierGauges::new(registry),
             tasks: Arc::new(TierWork::new(registry)),
+            cost: BillCounters::new(registry),
+            delayed_searches: purgatory_size(registry, "RemoteListOffsets"),
         }
     }
 }

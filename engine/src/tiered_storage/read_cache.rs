@@ -31,7 +31,7 @@ use super::patiently;
 use super::quota::Quota;
 use super::segment_catalog::Tiered;
 use super::task_metrics::TierWork;
-use crate::counters::TierReadCounters;
+use crate::partition::metrics::TierReadCounters;
 
 /// How long a downloaded object that is still unread is protected from eviction, and how long a queued download
 /// keeps its place without being requested again.

@@ -198,7 +198,7 @@ impl TieredStorage {
         #[expect(clippy::cast_precision_loss, reason = "a cost estimate does not need byte precision")]
         let stored_bytes = self.metrics.topics.bytes() as f64;
         self.byte_seconds.set(self.byte_seconds.get() + stored_bytes * METRICS_INTERVAL.as_secs_f64());
-        let metrics = &self.replicas.counters.bill;
+        let metrics = &self.metrics.cost;
         metrics.prices.with(&[&prices.source]).set(1);
         metrics.show_requests(&requests);
         metrics.show_dollars(&prices.tier_bill(&requests, self.byte_seconds.get()));
@@ -266,7 +266,7 @@ impl RemoteReader for TieredStorage {
     ) -> Pin<Box<dyn Future<Output = RemoteOffsetResult> + 'a>> {
         Box::pin(async move {
             let state = self.partitions.get(partition).ok_or(ErrorCode::NotLeaderOrFollower)?;
-            let _waiting = Waits::new(&self.replicas.counters.waiting.tier_search);
+            let _waiting = Waits::new(&self.metrics.delayed_searches);
             let reader = SegmentReader::for_client(&self.read_cache, &state, query.client_id);
             timeout(query.timeout, reader.offset_for_timestamp(&query, &self.lookup_permits)).await.unwrap_or_else(
                 |_| {

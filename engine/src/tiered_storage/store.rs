@@ -32,14 +32,14 @@ pub(crate) struct SharedTier {
 }
 
 impl SharedTier {
-    pub(crate) fn new(store: TierStore, config: &TierSettings, metrics: TieredStorageMetrics) -> Self {
+    pub(crate) fn new(store: TierStore, config: &TierSettings, metrics: Arc<TieredStorageMetrics>) -> Self {
         let new_costs = |max| Arc::new(ClientCosts::new(metrics.clients.clone(), max, config.prices.clone()));
         Self {
             store,
             costs: config.clients_max.map(new_costs),
             copy_quota: Arc::new(Quota::new(config.copy_quota)),
             fetch_quota: Arc::new(Quota::new(config.fetch_quota)),
-            metrics: Arc::new(metrics),
+            metrics,
         }
     }
 }

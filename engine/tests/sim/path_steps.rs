@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use sakia_engine::counters::BrokerCounters;
+use sakia_engine::server::metrics::BrokerMetrics;
 use sakia_remote::store::Verb;
 
 use crate::checks;
@@ -63,15 +63,15 @@ impl PathStep {
     fn count(self, run: &Run, leader: usize, place: &Place) -> impl Fn() -> u64 {
         let [leader, follower] = [leader, 1 - leader].map(|number| &run.cluster.brokers[number]);
         // One name is one counter: these are those of the processes.
-        let [leads, follows] = [leader, follower].map(|node| BrokerCounters::new(&node.registry));
-        let [led, followed] = [&leads, &follows].map(|counters| counters.of_topic(&place.0));
+        let [leads, follows] = [leader, follower].map(|node| BrokerMetrics::new(&node.registry));
+        let [led, followed] = [&leads, &follows].map(|metrics| metrics.replicas.of_topic(&place.0));
         let asked = move |node: &Node, verb| run.cluster.bucket.requests(&node.machine.name(), verb);
         move || match self {
             Self::Produced => led.bytes_in.value(),
             Self::PutSent => asked(leader, Verb::Put).sent,
             Self::PutAnswered => asked(leader, Verb::Put).carried_out,
-            Self::Published => leads.objects.value(),
-            Self::ReferenceGiven => leads.references_out.value(),
+            Self::Published => leads.remote_wal.objects.value(),
+            Self::ReferenceGiven => leads.replicas.references_out.value(),
             Self::GetSent => asked(follower, Verb::Get).sent,
             Self::Appended => followed.wal_bytes_in.value(),
             Self::FetchedBack => {

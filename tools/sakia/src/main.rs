@@ -131,7 +131,9 @@ fn main() -> ExitCode {
         Command::Tier(command) => tier::run(command),
         Command::Wal(command) => wal_dump::run(&command),
         Command::Settings => output::write(&sakia_config::markdown()),
-        Command::Metrics => output::write(&sakia_engine::counters::page::markdown(process_metrics::register)),
+        Command::Metrics => {
+            output::write(&sakia_engine::server::metrics_reference::markdown(process_metrics::register))
+        }
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

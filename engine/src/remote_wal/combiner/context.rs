@@ -15,8 +15,8 @@ use sakia_remote::{ObjectStore, StoreError};
 use super::bucket::Bucket;
 use super::{BucketState, CombinerStart};
 use crate::cluster::messages::ControlMessage;
-use crate::counters::BrokerCounters;
 use crate::remote_wal::messages::{Announcement, CombinerMessage, RemoteWalMessage};
+use crate::remote_wal::metrics::RemoteWalMetrics;
 
 /// The broker's registration with the controller, which determines the keys of the objects that it writes.
 #[derive(Clone)]
@@ -33,7 +33,7 @@ pub(in crate::remote_wal) struct Registration {
 /// See the module documentation.
 pub(in crate::remote_wal) struct CombinerContext {
     pub config: Arc<Settings>,
-    pub metrics: Arc<BrokerCounters>,
+    pub metrics: Arc<RemoteWalMetrics>,
     /// The buckets, in the order of `remote.wal.storage.url`.
     pub buckets: Vec<Rc<Bucket>>,
     pub bucket_state: BucketState,

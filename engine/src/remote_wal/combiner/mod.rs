@@ -37,9 +37,9 @@ use super::downloader::Downloader;
 use super::gc::WalGc;
 use super::recovery::WalRecovery;
 use crate::cluster::messages::{CombinerUpdate, ControlMessage};
-use crate::counters::BrokerCounters;
 use crate::placement::MESSAGES_PER_TURN;
 use crate::remote_wal::messages::{CombinerMessage, RemoteWalMessage};
+use crate::remote_wal::metrics::RemoteWalMetrics;
 pub use bucket_selection::LOCAL_BUCKET_TIMEOUT;
 pub use bucket_state::BucketState;
 use context::CombinerContext;
@@ -53,7 +53,7 @@ pub struct CombinerStart {
     pub shards: Arc<[Sender<RemoteWalMessage>]>,
     /// The mailbox of the control thread, which talks to the controller.
     pub control: Sender<ControlMessage>,
-    pub counters: Arc<BrokerCounters>,
+    pub counters: Arc<RemoteWalMetrics>,
     /// The index of the last metadata log entry that this broker has applied.
     pub metadata_index: Arc<AtomicI64>,
     /// The prefix of all object keys.

@@ -355,9 +355,9 @@ mod tests {
 
     use super::*;
     use crate::cluster::messages::CombinerUpdate;
-    use crate::counters::BrokerCounters;
     use crate::remote_wal::combiner::{BucketState, CombinerStart, run};
     use crate::remote_wal::messages::{CombinerMessage, LentRanges};
+    use crate::remote_wal::metrics::RemoteWalMetrics;
     use crate::remote_wal::recovery::test_support::{broker_config, object, range_at};
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -380,7 +380,7 @@ mod tests {
                 inbox,
                 shards: senders.into(),
                 control,
-                counters: Arc::new(BrokerCounters::new(&Registry::new())),
+                counters: Arc::new(RemoteWalMetrics::new(&Registry::new())),
                 metadata_index: Arc::new(AtomicI64::new(0)),
                 prefix: "p".to_owned(),
                 bucket: bucket_state.clone(),

@@ -13,8 +13,6 @@
 //! waits for the append. No safety rule depends on this topic, so records that cannot be written at once are dropped
 //! and counted.
 
-use std::rc::Rc;
-
 use bytes::{BufMut, Bytes, BytesMut};
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_io::{TrySendError, wall_clock_ms};
@@ -48,17 +46,17 @@ pub(crate) fn submit(wal: &RemoteWal, records: Vec<Announcement>) {
     let replicas = &wal.replicas;
     let count = u64::try_from(records.len()).unwrap_or(u64::MAX);
     let Some(key) = own_partition(replicas) else {
-        replicas.counters.announcements_dropped.add(count);
+        wal.metrics.announcements_dropped.add(count);
         return;
     };
     let owner = replicas.placement.owner(&key);
     if owner == replicas.id {
-        append(replicas, key, &records);
+        append(wal, key, &records);
         return;
     }
     let message = RemoteWalMessage::WriteAnnouncements { key, objects: records };
     if let Err(TrySendError::Full(_) | TrySendError::Closed(_)) = wal.shards[owner.index()].try_send(message) {
-        replicas.counters.announcements_dropped.add(count);
+        wal.metrics.announcements_dropped.add(count);
     }
 }
 
@@ -71,7 +69,8 @@ fn own_partition(replicas: &ReplicaManager) -> Option<PartitionKey> {
 }
 
 /// Appends records to a partition of this shard. Drops them if this broker does not lead the partition.
-pub(crate) fn append(replicas: &Rc<ReplicaManager>, key: PartitionKey, records: &[Announcement]) {
+pub(crate) fn append(wal: &RemoteWal, key: PartitionKey, records: &[Announcement]) {
+    let replicas = &wal.replicas;
     let timestamp_ms = wall_clock_ms();
     let mut batch = BatchBuilder::new(Compression::None);
     for record in records {
@@ -87,7 +86,7 @@ pub(crate) fn append(replicas: &Rc<ReplicaManager>, key: PartitionKey, records: 
         batch.record_count() > 0 && partition.produce(replicas, &batch.build(), Acks::None).is_ok()
     });
     if !appended {
-        replicas.counters.announcements_dropped.add(u64::try_from(records.len()).unwrap_or(u64::MAX));
+        wal.metrics.announcements_dropped.add(u64::try_from(records.len()).unwrap_or(u64::MAX));
     }
 }
 

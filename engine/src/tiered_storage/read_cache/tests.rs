@@ -13,7 +13,7 @@ use sakia_remote::store::SimulatedBucket;
 use sakia_remote::tier::{Part, TierSegment};
 
 use super::*;
-use crate::counters::BrokerCounters;
+use crate::partition::metrics::ReplicaMetrics;
 
 const RECORDS: &[u8] = b"123456789";
 /// The standard CRC-32C check value, which is the checksum of `RECORDS`.
@@ -50,7 +50,7 @@ impl Rig {
             Arc::new(TierWork::new(&Registry::new())),
         );
         reads.begin(space);
-        let counters = BrokerCounters::new(&Registry::new()).of_topic("cold").tier_reads;
+        let counters = ReplicaMetrics::new(&Registry::new()).of_topic("cold").tier_reads;
         Self {
             reads,
             key,

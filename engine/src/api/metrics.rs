@@ -1,12 +1,19 @@
-//! Requests on the metrics page, by Kafka's names: how many, where their time went, and the errors in their answers.
+//! Request metrics with Kafka's names: counts, time by phase, and error codes in responses.
 //!
-//! There is no `RequestQueueTimeMs`: a request is begun as soon as it was read, by the shard that read it.
-//! A fetch stands here twice, as in Kafka: replicas wait for records all the time, which says nothing of what consumers wait for.
+//! There is no `RequestQueueTimeMs`, because a shard starts a request as soon as it has read it. As in Kafka, each
+//! fetch is also counted as `FetchConsumer` or `FetchFollower`, because followers wait for records all the time and
+//! would hide the latency of consumers.
 
-use sakia_metrics::{Counter, Counters, Description, Histogram, Histograms, LATENCY_MICROS, Registry, Unit};
+use sakia_metrics::{
+    Counter, Counters, Description, Gauge, Gauges, Histogram, Histograms, LATENCY_MICROS, Registry, Unit,
+};
 use sakia_network::connection::Answered;
+use sakia_network::metrics::SocketCounters;
 
-/// Parts of a request's time: name here, name there, what it says. In the order of [`RequestCounters::count`].
+use crate::metrics::cost::BillCounters;
+use crate::metrics::{purgatory_size, replication_control_bytes_out};
+
+/// The Prometheus name, JMX name and help text of each phase, in the order that [`RequestMetrics::record_time`] uses.
 const PHASES: [(&str, &str, &str); 4] = [
     (
         "kafka_network_requestmetrics_localtimems",
@@ -30,16 +37,68 @@ const PHASES: [(&str, &str, &str); 4] = [
     ),
 ];
 
-/// Families by request.
-pub struct RequestFamilies {
+/// The metrics of the client listener.
+pub struct ApiMetrics {
+    pub(super) requests: RequestFamilies,
+    pub sockets: SocketCounters,
+    /// Connections that were closed because of an invalid request.
+    pub(super) bad_connections: Counter,
+    /// Responses that are waiting for an earlier response on their connection, by shard.
+    pub(super) response_queue_size: Gauges,
+    /// Fetches that are waiting for new records.
+    pub(super) delayed_fetches: Gauge,
+    /// Fetches that are waiting for records from an object store.
+    pub(super) delayed_remote_fetches: Gauge,
+    /// Fetches that timed out while they waited for records from an object store.
+    pub(super) expired_remote_fetches: Counter,
+    /// Bytes of fetch responses to followers, excluding records.
+    pub(super) replication_control_bytes_out: Counter,
+    /// Counts the traffic with followers in other zones.
+    pub(super) cost: BillCounters,
+}
+
+impl ApiMetrics {
+    /// Registers the metrics.
+    #[must_use]
+    pub fn new(registry: &Registry) -> Self {
+        let counter = |name, help| registry.counters(Description::new(name, help)).with(&[]);
+        let queue = Description::new(
+            "kafka_network_requestchannel_responsequeuesize",
+            "Requests that were begun and whose answers wait for earlier ones of their connections.",
+        );
+        let queue = queue.labels(&["shard"]).kafka("kafka.network:type=RequestChannel,name=ResponseQueueSize");
+        Self {
+            requests: RequestFamilies::new(registry),
+            sockets: SocketCounters::new(registry),
+            bad_connections: counter("sakia_bad_connections_total", "Connections closed because of what they sent."),
+            response_queue_size: registry.gauges(queue),
+            delayed_fetches: purgatory_size(registry, "Fetch"),
+            delayed_remote_fetches: purgatory_size(registry, "RemoteFetch"),
+            expired_remote_fetches: registry
+                .counters(
+                    Description::new(
+                        "kafka_server_delayedremotefetchmetrics_expires_total",
+                        "Fetches that timed out while waiting for records from tiered storage.",
+                    )
+                    .kafka("kafka.server:type=DelayedRemoteFetchMetrics,name=ExpiresPerSec"),
+                )
+                .with(&[]),
+            replication_control_bytes_out: replication_control_bytes_out(registry),
+            cost: BillCounters::new(registry),
+        }
+    }
+}
+
+/// The metric families with a `request` label.
+pub(super) struct RequestFamilies {
     requests: Counters,
     errors: Counters,
     total_micros: Histograms,
     phase_micros: [Histograms; 4],
 }
 
-/// Series of one request. Counting takes no lock unless there are errors.
-pub struct RequestCounters {
+/// Returns the series of one request type.
+pub(super) struct RequestMetrics {
     name: &'static str,
     requests: Counter,
     errors: Counters,
@@ -48,7 +107,6 @@ pub struct RequestCounters {
 }
 
 impl RequestFamilies {
-    /// Registers them.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let total_micros = registry.histograms(
@@ -90,8 +148,8 @@ impl RequestFamilies {
 
     /// The series of one request.
     #[must_use]
-    pub fn of(&self, name: &'static str) -> RequestCounters {
-        RequestCounters {
+    pub fn of(&self, name: &'static str) -> RequestMetrics {
+        RequestMetrics {
             name,
             requests: self.requests.with(&[name]),
             errors: self.errors.clone(),
@@ -101,17 +159,17 @@ impl RequestFamilies {
     }
 }
 
-impl RequestCounters {
-    /// Counts one, with the errors in its answer.
-    pub fn count(&self, answered: &Answered) {
-        self.time(answered);
+impl RequestMetrics {
+    /// Records a request, its times and the errors in its response.
+    pub fn record(&self, answered: &Answered) {
+        self.record_time(answered);
         for (error, count) in &answered.errors {
             self.errors.with(&[self.name, error.name()]).add(*count);
         }
     }
 
-    /// Counts one, and where its time went.
-    pub fn time(&self, answered: &Answered) {
+    /// Records a request and its times.
+    pub fn record_time(&self, answered: &Answered) {
         let Answered { took, local, remote, sending, .. } = answered;
         self.requests.increment();
         self.total_micros.record_time(*took);
@@ -132,14 +190,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_of_a_request_add_up_to_its_time() {
+    fn request_phases_add_up_to_total_time() {
         let registry = Registry::new();
         let ms = Duration::from_millis;
         let (took, local, remote, sending, errors) = (ms(20), ms(2), ms(5), ms(1), BTreeMap::new());
         let (request, is_of_replica, received_bytes, sent_bytes) = (ApiKey::Fetch, false, 0, 0);
         let answered =
             Answered { request, is_of_replica, took, local, remote, sending, errors, received_bytes, sent_bytes };
-        RequestFamilies::new(&registry).of("Fetch").count(&answered);
+        RequestFamilies::new(&registry).of("Fetch").record(&answered);
         let mut page = String::new();
         registry.render(&mut page);
         for (part, time) in [("total", 20), ("local", 2), ("remote", 5), ("responsequeue", 12), ("responsesend", 1)] {

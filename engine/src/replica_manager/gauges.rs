@@ -1,34 +1,25 @@
-//! What a shard shows of itself: at once after a change of roles, and every second.
+//! Publishes the gauges of a shard's partitions, periodically and after role changes.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use sakia_io::{idle_time, now, sleep};
 use sakia_protocol::ids::{PartitionIndex, PartitionKey};
 
-use crate::coordinators::CoordinatorRuntime;
-use crate::counters::replicas::LedFigures;
+use crate::metrics::number;
 use crate::partition::Partition;
+use crate::partition::metrics::LedFigures;
 use crate::replica_manager::ReplicaManager;
 
-const EVERY: Duration = Duration::from_secs(1);
-
-/// Kafka's numbers for the state of a broker.
-const STARTING: i64 = 1;
-const RUNNING: i64 = 3;
-const SHUTTING_DOWN: i64 = 6;
-
 impl ReplicaManager {
-    /// Shows everything, for ever.
-    pub(crate) async fn show(self: Rc<Self>, coordinators: Rc<CoordinatorRuntime>) {
-        loop {
-            self.show_roles();
-            self.show_work();
-            coordinators.show(&self.counters.groups, &self.id.index().to_string());
-            sleep(EVERY).await;
-        }
+    /// Updates all gauges of this shard's partitions.
+    pub(crate) fn publish_metrics(&self) {
+        self.show_roles();
+        self.show_work();
+    }
+
+    /// Returns whether the shard is stopping or transferring its leaderships.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.stopping.get() || self.handing_over.get() > 0
     }
 
     pub(crate) fn show_roles(&self) {
@@ -48,31 +39,12 @@ impl ReplicaManager {
         shown.offline.with(&[&shard]).set(unavailable + number(unopened));
     }
 
-    /// Which part of the time since the last look this shard had nothing to do.
-    fn show_idle(&self, shard: &str) {
-        let (at, idle) = (now(), idle_time());
-        let (before_at, before_idle) = self.shown_idle.replace((at, idle));
-        let passed = (at - before_at).as_secs_f64();
-        if passed > 0.0 {
-            let share = (idle - before_idle).as_secs_f64() / passed;
-            self.counters.waiting.idle.iter().for_each(|family| family.with(&[shard]).set(millionths(share)));
-        }
-    }
-
     fn show_work(&self) {
         let partitions = self.partitions.borrow();
         let shard = self.id.index().to_string();
         let lag = partitions.values().map(|partition| partition.lag()).max().unwrap_or(0);
         self.counters.replicas.max_lag.with(&[&shard]).set(lag);
-        self.counters.waiting.mailbox.with(&[&shard]).set(number(self.shards[self.id.index()].len()));
-        self.show_idle(&shard);
         if self.id.index() == 0 {
-            let state = match self.broker_epoch() {
-                _ if self.stopping.get() || self.handing_over.get() > 0 => SHUTTING_DOWN,
-                Some(_) => RUNNING,
-                None => STARTING,
-            };
-            self.counters.state.set(state);
             let has_failed = self.folder.has_failed.load(Ordering::Relaxed);
             self.counters.replicas.offline_folders.set(i64::from(has_failed));
         }
@@ -126,16 +98,4 @@ fn led(partition: &Partition) -> LedFigures {
         under_min_isr: i64::from(spare.is_some_and(|spare| spare < 0)),
         under_replicated: i64::from(partition.is_under_replicated()),
     }
-}
-
-/// A share of 0 to 1 as a gauge takes it.
-fn millionths(share: f64) -> i64 {
-    #[expect(clippy::cast_possible_truncation, reason = "at most a million")]
-    let millionths = (share.clamp(0.0, 1.0) * 1e6) as i64;
-    millionths
-}
-
-/// A count as a gauge takes it.
-pub(crate) fn number(count: usize) -> i64 {
-    i64::try_from(count).unwrap_or(i64::MAX)
 }

@@ -1,25 +1,24 @@
-//! `docs/METRICS.md`, from the families as they are registered.
+//! Generates `docs/METRICS.md` from the registered metric families.
 
 use std::fmt::Write as _;
 
 use sakia_controller::server as controller;
 use sakia_metrics::{Described, Registry};
 
-use crate::counters::BrokerCounters;
-use crate::tiered_storage::TieredStorageMetrics;
+use super::metrics::BrokerMetrics;
 
-/// The page. `more` registers what the program counts beside the broker.
+/// Returns the page as Markdown. `register_process_metrics` registers the metrics of the surrounding program.
 #[must_use]
-pub fn markdown(more: impl FnOnce(&Registry)) -> String {
+pub fn markdown(register_process_metrics: impl FnOnce(&Registry)) -> String {
     let families = |register: &dyn Fn(&Registry)| {
         let registry = Registry::new();
         register(&registry);
         registry.describe()
     };
-    let broker = families(&|registry| drop((BrokerCounters::new(registry), TieredStorageMetrics::new(registry))));
+    let broker = families(&|registry| drop(BrokerMetrics::new(registry)));
     let controller = families(&controller::register_gauges);
     let process = Registry::new();
-    more(&process);
+    register_process_metrics(&process);
     let mut page = String::from(
         "# Metrics\n\nPrinted from the code by `cargo xtask docs`; a test fails when this page differs. Every process shows its own at \
          `/metrics` (`http.port`).\n\nWhere Apache Kafka has the same, its JMX object stands beside it, and the name is the one that the usual rules \

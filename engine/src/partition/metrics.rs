@@ -1,15 +1,265 @@
-//! What a broker shows of its replicas: the gauges and rates that Kafka's `ReplicaManager` has, and more of each partition where that is
-//! wanted.
+//! Metrics of topics, partitions and replicas, with the names that Kafka uses where it has the same metric.
 
-use sakia_metrics::{Counter, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, Registry, Unit, Whole};
+use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, Registry, Unit, Whole};
+
+use crate::metrics::{of_shards, per_topic, purgatory_size};
 
 /// Series of single partitions, per name.
 const PARTITION_SERIES_MAX: usize = 100_000;
 
-/// A gauge of which each shard sets its part. It is shown as one value, as Kafka's is: boards count such series to know how many brokers
-/// there are, and alarms look at each.
-const fn of_shards(name: &'static str, kafka: &'static str, help: &'static str) -> Description {
-    Description::new(name, help).labels(&["shard"]).whole(Whole::Sum).kafka(kafka)
+/// What Kafka's `BrokerTopicMetrics` count: name here, name there, what it says.
+const BROKER_TOPIC: [(&str, &str, &str); 19] = [
+    (
+        "kafka_server_brokertopicmetrics_bytesin_total",
+        "kafka.server:type=BrokerTopicMetrics,name=BytesInPerSec,topic=*",
+        "Record bytes appended by producers.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_bytesout_total",
+        "kafka.server:type=BrokerTopicMetrics,name=BytesOutPerSec,topic=*",
+        "Record bytes sent to consumers.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_replicationbytesout_total",
+        "kafka.server:type=BrokerTopicMetrics,name=ReplicationBytesOutPerSec",
+        "Record bytes sent to replicas.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_replicationbytesin_total",
+        "kafka.server:type=BrokerTopicMetrics,name=ReplicationBytesInPerSec",
+        "Record bytes that came from leaders.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_messagesin_total",
+        "kafka.server:type=BrokerTopicMetrics,name=MessagesInPerSec,topic=*",
+        "Records appended by producers.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_totalproducerequests_total",
+        "kafka.server:type=BrokerTopicMetrics,name=TotalProduceRequestsPerSec,topic=*",
+        "Batches that producers sent to a partition.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_failedproducerequests_total",
+        "kafka.server:type=BrokerTopicMetrics,name=FailedProduceRequestsPerSec,topic=*",
+        "Batches that producers sent to a partition and that were not appended, whatever the reason.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_totalfetchrequests_total",
+        "kafka.server:type=BrokerTopicMetrics,name=TotalFetchRequestsPerSec,topic=*",
+        "Reads of a partition by consumers and replicas.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_failedfetchrequests_total",
+        "kafka.server:type=BrokerTopicMetrics,name=FailedFetchRequestsPerSec,topic=*",
+        "Reads of a partition by consumers and replicas that got an error.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_remotefetchbytes_total",
+        "kafka.server:type=BrokerTopicMetrics,name=RemoteFetchBytesPerSec,topic=*",
+        "Bytes that came from the slow store: for fetches, for offsets that are asked for by time, and for replicas that begin behind it.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_remotefetchrequests_total",
+        "kafka.server:type=BrokerTopicMetrics,name=RemoteFetchRequestsPerSec,topic=*",
+        "GETs sent to the slow store for fetches, for offsets that are asked for by time, and for replicas that begin behind it, each attempt counted; also those that ask which parts a segment has.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_remotefetcherrors_total",
+        "kafka.server:type=BrokerTopicMetrics,name=RemoteFetchErrorsPerSec,topic=*",
+        "GETs sent to the slow store that gave nothing.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_remotecopybytes_total",
+        "kafka.server:type=BrokerTopicMetrics,name=RemoteCopyBytesPerSec,topic=*",
+        "Record bytes copied to the slow store.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_remotecopyrequests_total",
+        "kafka.server:type=BrokerTopicMetrics,name=RemoteCopyRequestsPerSec,topic=*",
+        "Segments that leaders began to copy.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_remotecopyerrors_total",
+        "kafka.server:type=BrokerTopicMetrics,name=RemoteCopyErrorsPerSec,topic=*",
+        "Copies of segments to the slow store that were not finished, and begin again.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_remotedeleterequests_total",
+        "kafka.server:type=BrokerTopicMetrics,name=RemoteDeleteRequestsPerSec,topic=*",
+        "Segments that leaders began to delete from the slow store.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_remotedeleteerrors_total",
+        "kafka.server:type=BrokerTopicMetrics,name=RemoteDeleteErrorsPerSec,topic=*",
+        "Deletions of segments from the slow store that were not finished, and begin again.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_buildremotelogauxstaterequests_total",
+        "kafka.server:type=BrokerTopicMetrics,name=BuildRemoteLogAuxStateRequestsPerSec,topic=*",
+        "Times that a follower looked in the slow store for what its log needs to go on where the leader's disk begins.",
+    ),
+    (
+        "kafka_server_brokertopicmetrics_buildremotelogauxstateerrors_total",
+        "kafka.server:type=BrokerTopicMetrics,name=BuildRemoteLogAuxStateErrorsPerSec,topic=*",
+        "Times that a follower found nothing in the slow store for what its log needs: it goes on without earlier leaderships and producers.",
+    ),
+];
+
+/// The metrics of partitions and of the replica manager.
+pub struct ReplicaMetrics {
+    /// In the order of `BROKER_TOPIC`.
+    broker_topic: [Counters; 19],
+    wal_bytes_in: Counters,
+    /// References to WAL slices that were sent to followers.
+    pub references_out: Counter,
+    /// Fallbacks to direct replication (R12), by reason.
+    pub fallbacks: Counters,
+    /// Partitions that use direct replication although they could use the remote WAL.
+    pub fallback_partitions: Gauge,
+    /// Roles, ISR changes and replica lag.
+    pub replicas: ReplicaCounters,
+    pub copies: CopyCounters,
+    /// Produce requests that are waiting for replicas or for the object store.
+    pub delayed_produces: Gauge,
+}
+
+/// A topic's handles, kept by its partitions so that counting takes no lock.
+pub struct TopicCounters {
+    /// Record bytes appended by producers.
+    pub bytes_in: Counter,
+    /// Record bytes sent to consumers.
+    pub bytes_out: Counter,
+    /// Record bytes sent to replicas in fetch replies.
+    pub replication_bytes_out: Counter,
+    /// Record bytes that came from leaders in fetch replies.
+    pub replication_bytes_in: Counter,
+    /// Records appended by producers.
+    pub messages_in: Counter,
+    /// Batches of producers.
+    pub produce_requests: Counter,
+    /// Those that were refused.
+    pub failed_produce_requests: Counter,
+    /// Reads by consumers and replicas.
+    pub fetch_requests: Counter,
+    /// Those that got an error.
+    pub failed_fetch_requests: Counter,
+    /// Reads of the slow store.
+    pub tier_reads: TierReadCounters,
+    /// Record bytes copied there.
+    pub tier_copy_bytes: Counter,
+    /// Segments that began to be copied.
+    pub tier_copies: Counter,
+    /// Those that were not finished.
+    pub tier_copy_errors: Counter,
+    /// Segments that began to be deleted there.
+    pub tier_deletes: Counter,
+    /// Those that were not finished.
+    pub tier_delete_errors: Counter,
+    /// Looks of followers for what their logs need to go on behind segments there.
+    pub tier_beginnings: Counter,
+    /// Those that found nothing.
+    pub tier_beginning_errors: Counter,
+    /// Record bytes that came from the bucket.
+    pub wal_bytes_in: Counter,
+}
+
+/// Reads of the slow store, of one topic.
+#[derive(Clone)]
+pub struct TierReadCounters {
+    /// Bytes that came.
+    pub bytes: Counter,
+    /// GETs that were sent.
+    pub requests: Counter,
+    /// Those that gave nothing.
+    pub errors: Counter,
+}
+
+impl ReplicaMetrics {
+    /// The handles of one topic.
+    #[must_use]
+    pub fn of_topic(&self, topic: &str) -> TopicCounters {
+        let mut counters = self.broker_topic.iter().map(|family| family.with(&[topic]));
+        let mut next = || counters.next().expect("each row of BROKER_TOPIC is asked for once");
+        // In the order of `BROKER_TOPIC`.
+        TopicCounters {
+            bytes_in: next(),
+            bytes_out: next(),
+            replication_bytes_out: next(),
+            replication_bytes_in: next(),
+            messages_in: next(),
+            produce_requests: next(),
+            failed_produce_requests: next(),
+            fetch_requests: next(),
+            failed_fetch_requests: next(),
+            tier_reads: TierReadCounters { bytes: next(), requests: next(), errors: next() },
+            tier_copy_bytes: next(),
+            tier_copies: next(),
+            tier_copy_errors: next(),
+            tier_deletes: next(),
+            tier_delete_errors: next(),
+            tier_beginnings: next(),
+            tier_beginning_errors: next(),
+            wal_bytes_in: self.wal_bytes_in.with(&[topic]),
+        }
+    }
+
+    /// Registers the metrics.
+    #[must_use]
+    pub fn new(registry: &Registry) -> Self {
+        let counter = |name, help| registry.counters(Description::new(name, help)).with(&[]);
+        let gauge = |name, help| registry.gauges(Description::new(name, help)).with(&[]);
+        Self {
+            broker_topic: BROKER_TOPIC.map(|(name, kafka, help)| registry.counters(per_topic(name, help).kafka(kafka))),
+            wal_bytes_in: registry.counters(per_topic(
+                "kafka_server_remote_wal_fetch_bytes_total",
+                "Record bytes that came from the bucket.",
+            )),
+            references_out: counter("sakia_references_out_total", "References handed to replicas."),
+            fallbacks: registry.counters(
+                Description::new(
+                    "sakia_wal_fallbacks_total",
+                    "Times that a partition went back to record bytes: the bucket was slow or gone (`upload_late`), the \
+                     follower lacked more than the leader remembers (`behind`), could not read an object \
+                     (`object_unreadable`, `asked`), got nowhere (`no_progress`), or takes no references \
+                     (`no_references`).",
+                )
+                .labels(&["reason"]),
+            ),
+            fallback_partitions: gauge("sakia_wal_fallback_partitions", "Partitions replicated by record bytes."),
+            replicas: ReplicaCounters::new(registry),
+            copies: CopyCounters::new(registry),
+            delayed_produces: purgatory_size(registry, "Produce"),
+        }
+    }
+}
+
+/// Counters of copies; all stay 0 at other brokers.
+pub struct CopyCounters {
+    /// Fetches of consumers that were sent to the leader, by reason.
+    pub sent_to_leader: Counters,
+    /// Copies that left something out.
+    pub begun_anew: Counter,
+}
+
+impl CopyCounters {
+    /// Registers them.
+    #[must_use]
+    pub fn new(registry: &Registry) -> Self {
+        let sent_to_leader = Description::new(
+            "sakia_read_replica_sent_to_leader_total",
+            "Fetches of consumers that a read replica sent to the leader: its copy lagged (`behind`), lacked the records \
+             (`not_held`) or their leadership (`unknown_epoch`), or could not be read (`unreadable`).",
+        );
+        let begun_anew = Description::new(
+            "sakia_read_replica_begun_anew_total",
+            "Copies of a read replica that left out what the bucket does not hold.",
+        );
+        Self {
+            sent_to_leader: registry.counters(sent_to_leader.labels(&["reason"])),
+            begun_anew: registry.counters(begun_anew).with(&[]),
+        }
+    }
 }
 
 /// Gauges are set by shard.
@@ -256,128 +506,6 @@ impl PartitionGauges {
     }
 }
 
-/// Groups and their offsets, by shard.
-pub struct GroupGauges {
-    /// By the name that Kafka gives the state, in the order of `groups::State::ALL`.
-    pub in_state: [Gauges; 4],
-    /// All groups.
-    pub groups: Gauges,
-    /// Committed offsets.
-    pub offsets: Gauges,
-}
-
-impl GroupGauges {
-    /// Registers them.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let gauges = |name, kafka, help| registry.gauges(of_shards(name, kafka, help));
-        Self {
-            in_state: [
-                gauges(
-                    "kafka_coordinator_group_groupmetadatamanager_numgroupsempty",
-                    "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsEmpty",
-                    "Groups without members.",
-                ),
-                gauges(
-                    "kafka_coordinator_group_groupmetadatamanager_numgroupspreparingrebalance",
-                    "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsPreparingRebalance",
-                    "Groups that wait for their members.",
-                ),
-                gauges(
-                    "kafka_coordinator_group_groupmetadatamanager_numgroupscompletingrebalance",
-                    "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsCompletingRebalance",
-                    "Groups that wait for their leader's assignment.",
-                ),
-                gauges(
-                    "kafka_coordinator_group_groupmetadatamanager_numgroupsstable",
-                    "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsStable",
-                    "Groups whose members all have an assignment.",
-                ),
-            ],
-            groups: gauges(
-                "kafka_coordinator_group_groupmetadatamanager_numgroups",
-                "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroups",
-                "Groups that are coordinated here.",
-            ),
-            offsets: gauges(
-                "kafka_coordinator_group_groupmetadatamanager_numoffsets",
-                "kafka.coordinator.group:type=GroupMetadataManager,name=NumOffsets",
-                "Committed offsets of these groups.",
-            ),
-        }
-    }
-}
-
-/// Waiting requests, by what they wait in.
-pub struct WaitingGauges {
-    /// Produce requests that wait for replicas or the bucket.
-    pub produce: Gauge,
-    /// Fetches that wait for records.
-    pub fetch: Gauge,
-    /// Those that wait for the slow store.
-    pub tier_fetch: Gauge,
-    /// Searches of the slow store by time.
-    pub tier_search: Gauge,
-    /// Messages that a shard has not taken yet, by shard.
-    pub mailbox: Gauges,
-    /// Answers that wait for an earlier one of their connection, by shard.
-    pub answers: Gauges,
-    /// Which part of the time a shard has nothing to do, by shard, in millionths: under the names of both kinds of Kafka's threads, of all
-    /// shards together, and under our own of each.
-    pub idle: [Gauges; 3],
-}
-
-impl WaitingGauges {
-    /// Registers them.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let purgatory = Description::new(
-            "kafka_server_delayedoperationpurgatory_purgatorysize",
-            "Requests that wait: `Produce` for replicas or the bucket, `Fetch` for records, `RemoteFetch` and `RemoteListOffsets` for the slow store.",
-        );
-        let purgatory = registry.gauges(
-            purgatory
-                // In lower case, as the exporter's `lowercaseOutputLabelNames` has it: Prometheus' lint refuses Kafka's own.
-                .labels(&["delayedoperation"])
-                .kafka("kafka.server:type=DelayedOperationPurgatory,name=PurgatorySize,delayedOperation=*"),
-        );
-        let queue = Description::new(
-            "kafka_network_requestchannel_requestqueuesize",
-            "Messages, requests among them, that a shard has not taken yet.",
-        );
-        let queue = queue.labels(&["shard"]).kafka("kafka.network:type=RequestChannel,name=RequestQueueSize");
-        let answers = Description::new(
-            "kafka_network_requestchannel_responsequeuesize",
-            "Requests that were begun and whose answers wait for earlier ones of their connections.",
-        );
-        let answers = answers.labels(&["shard"]).kafka("kafka.network:type=RequestChannel,name=ResponseQueueSize");
-        let idle = |name| {
-            let help = "Part of the last second in which shards had nothing to do, 0 to 1.";
-            Description::new(name, help).labels(&["shard"]).unit(Unit::Millionth)
-        };
-        let idle_together = |name, kafka| registry.gauges(idle(name).whole(Whole::Mean).kafka(kafka));
-        Self {
-            produce: purgatory.with(&["Produce"]),
-            fetch: purgatory.with(&["Fetch"]),
-            tier_fetch: purgatory.with(&["RemoteFetch"]),
-            tier_search: purgatory.with(&["RemoteListOffsets"]),
-            mailbox: registry.gauges(queue),
-            answers: registry.gauges(answers),
-            idle: [
-                idle_together(
-                    "kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent",
-                    "kafka.server:type=KafkaRequestHandlerPool,name=RequestHandlerAvgIdlePercent",
-                ),
-                idle_together(
-                    "kafka_network_socketserver_networkprocessoravgidle_percent",
-                    "kafka.network:type=SocketServer,name=NetworkProcessorAvgIdlePercent",
-                ),
-                registry.gauges(idle("sakia_shard_idle_ratio")),
-            ],
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -386,27 +514,6 @@ mod tests {
         let mut page = String::new();
         registry.render(&mut page);
         page.lines().filter(|line| !line.starts_with('#')).map(ToOwned::to_owned).collect()
-    }
-
-    #[test]
-    fn a_broker_has_one_value_however_many_shards_it_has() {
-        let registry = Registry::new();
-        let (replicas, waiting) = (ReplicaCounters::new(&registry), WaitingGauges::new(&registry));
-        for (shard, value) in [("0", 200_000), ("1", 600_000)] {
-            replicas.leaders.with(&[shard]).set(value);
-            replicas.max_lag.with(&[shard]).set(value);
-            waiting.idle.iter().for_each(|family| family.with(&[shard]).set(value));
-        }
-        let shown = shown(&registry);
-        for line in [
-            "kafka_server_replicamanager_leadercount 800000",
-            "kafka_server_replicafetchermanager_maxlag 600000",
-            "kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent 0.4",
-            "kafka_network_socketserver_networkprocessoravgidle_percent 0.4",
-            "sakia_shard_idle_ratio{shard=\"1\"} 0.6",
-        ] {
-            assert!(shown.iter().any(|shown| shown == line), "{line} is missing in {shown:?}");
-        }
     }
 
     #[test]

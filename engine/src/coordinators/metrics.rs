@@ -1,0 +1,63 @@
+//! Metrics of the group coordinators.
+
+use sakia_metrics::{Gauges, Registry};
+
+use crate::metrics::{number, of_shards};
+
+/// Numbers of groups and committed offsets. Each shard sets its own part.
+pub struct CoordinatorMetrics {
+    /// Groups by state: `Empty`, `PreparingRebalance`, `CompletingRebalance` and `Stable`.
+    in_state: [Gauges; 4],
+    groups: Gauges,
+    offsets: Gauges,
+}
+
+impl CoordinatorMetrics {
+    /// Registers the metrics.
+    #[must_use]
+    pub fn new(registry: &Registry) -> Self {
+        let gauges = |name, kafka, help| registry.gauges(of_shards(name, kafka, help));
+        Self {
+            in_state: [
+                gauges(
+                    "kafka_coordinator_group_groupmetadatamanager_numgroupsempty",
+                    "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsEmpty",
+                    "Groups without members.",
+                ),
+                gauges(
+                    "kafka_coordinator_group_groupmetadatamanager_numgroupspreparingrebalance",
+                    "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsPreparingRebalance",
+                    "Groups that wait for their members.",
+                ),
+                gauges(
+                    "kafka_coordinator_group_groupmetadatamanager_numgroupscompletingrebalance",
+                    "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsCompletingRebalance",
+                    "Groups that wait for their leader's assignment.",
+                ),
+                gauges(
+                    "kafka_coordinator_group_groupmetadatamanager_numgroupsstable",
+                    "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsStable",
+                    "Groups whose members all have an assignment.",
+                ),
+            ],
+            groups: gauges(
+                "kafka_coordinator_group_groupmetadatamanager_numgroups",
+                "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroups",
+                "Groups that are coordinated here.",
+            ),
+            offsets: gauges(
+                "kafka_coordinator_group_groupmetadatamanager_numoffsets",
+                "kafka.coordinator.group:type=GroupMetadataManager,name=NumOffsets",
+                "Committed offsets of these groups.",
+            ),
+        }
+    }
+
+    pub(super) fn publish(&self, shard: &str, groups_by_state: [usize; 4], offsets: usize) {
+        for (gauges, count) in self.in_state.iter().zip(groups_by_state) {
+            gauges.with(&[shard]).set(number(count));
+        }
+        self.groups.with(&[shard]).set(number(groups_by_state.iter().sum()));
+        self.offsets.with(&[shard]).set(number(offsets));
+    }
+}

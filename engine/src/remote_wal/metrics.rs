@@ -1,0 +1,82 @@
+//! Metrics of WAL uploads and downloads.
+
+use sakia_metrics::{Counter, Counters, Description, Gauges, Histogram, Registry, Unit};
+
+use crate::metrics::cost::BillCounters;
+
+/// Histogram bounds for object latencies. They are 0.25 ms apart in the range of fast stores, so that medians are precise.
+const OBJECT_MICROS: &[u64] = &[
+    500, 1_000, 2_000, 3_000, 3_250, 3_500, 3_750, 4_000, 4_250, 4_500, 4_750, 5_000, 5_250, 5_500, 5_750, 6_000,
+    6_250, 6_500, 6_750, 7_000, 7_250, 7_500, 7_750, 8_000, 8_250, 8_500, 8_750, 9_000, 9_250, 9_500, 9_750, 10_000,
+    11_000, 12_000, 13_000, 15_000, 20_000, 30_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
+    10_000_000, 60_000_000,
+];
+
+/// The metrics of the remote WAL.
+pub struct RemoteWalMetrics {
+    /// Record bytes that are waiting to be uploaded, by stream.
+    pub queued_bytes: Gauges,
+    /// Partition ranges that are waiting to be uploaded, by stream.
+    pub queued_ranges: Gauges,
+    /// Objects uploaded.
+    pub objects: Counter,
+    /// Uploaded objects with slices of more than one partition.
+    pub objects_of_several: Counter,
+    pub object_bytes: Counter,
+    /// Records that could not be written to the WAL metadata topic.
+    pub announcements_dropped: Counter,
+    /// Successful downloads for followers.
+    pub object_gets: Counter,
+    /// Failed download attempts, by reason.
+    pub get_failures: Counters,
+    /// Hedged requests, by HTTP method.
+    pub hedged: Counters,
+    pub put_micros: Histogram,
+    pub get_micros: Histogram,
+    /// The age of an object's oldest record when its PUT completed.
+    pub publish_micros: Histogram,
+    pub bill: BillCounters,
+}
+
+impl RemoteWalMetrics {
+    /// Registers the metrics.
+    #[must_use]
+    pub fn new(registry: &Registry) -> Self {
+        let counter = |name, help| registry.counters(Description::new(name, help)).with(&[]);
+        let by_stream = |name, help| registry.gauges(Description::new(name, help).labels(&["stream"]));
+        let micros = |name, help| {
+            registry.histograms(Description::new(name, help).unit(Unit::Millionth), OBJECT_MICROS).with(&[])
+        };
+        Self {
+            queued_bytes: by_stream("sakia_wal_queued_bytes", "Record bytes that wait for an object to be put in."),
+            queued_ranges: by_stream("sakia_wal_queued_ranges", "Ranges of partitions that wait for an object."),
+            objects: counter("sakia_wal_objects_total", "Combined objects written."),
+            objects_of_several: counter("sakia_wal_objects_of_several_total", "Objects with several partitions."),
+            object_bytes: counter("sakia_wal_object_bytes_total", "Bytes of combined objects written."),
+            announcements_dropped: counter(
+                "sakia_wal_metadata_dropped_total",
+                "Objects that __remote_wal_log_metadata was not told of.",
+            ),
+            object_gets: counter("sakia_wal_object_gets_total", "Objects read for followers."),
+            get_failures: registry.counters(
+                Description::new(
+                    "sakia_wal_get_failures_total",
+                    "Reads of an object that gave nothing: the bucket did not answer (`unavailable`) or refused \
+                     (`refused`), the object was gone (`missing`), or what came was wrong (`damaged`, `too_short`, \
+                     `bad_reply`).",
+                )
+                .labels(&["reason"]),
+            ),
+            hedged: registry.counters(
+                Description::new("sakia_wal_hedged_requests_total", "Requests sent a second time.").labels(&["verb"]),
+            ),
+            put_micros: micros("kafka_server_remote_wal_put_seconds", "Time of PUTs of combined objects."),
+            get_micros: micros("kafka_server_remote_wal_get_seconds", "Time of GETs of combined objects."),
+            publish_micros: micros(
+                "sakia_wal_publish_age_seconds",
+                "Age of an object's oldest byte when its PUT was answered.",
+            ),
+            bill: BillCounters::new(registry),
+        }
+    }
+}

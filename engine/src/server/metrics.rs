@@ -1,0 +1,155 @@
+//! Registers the metrics of all broker modules, and publishes those of the shard threads themselves.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sakia_io::{Moment, idle_time, now};
+use sakia_metrics::{Counter, Description, Gauge, Gauges, Registry, Unit, Whole};
+
+use crate::api::metrics::ApiMetrics;
+use crate::coordinators::metrics::CoordinatorMetrics;
+use crate::metrics::{number, replication_control_bytes_out};
+use crate::partition::metrics::ReplicaMetrics;
+use crate::remote_wal::metrics::RemoteWalMetrics;
+use crate::tiered_storage::TieredStorageMetrics;
+
+/// The metrics of a broker process, by module.
+pub struct BrokerMetrics {
+    pub(super) api: Arc<ApiMetrics>,
+    pub(super) coordinators: CoordinatorMetrics,
+    pub(super) fetcher_sent_bytes: Counter,
+    pub remote_wal: Arc<RemoteWalMetrics>,
+    pub replicas: Arc<ReplicaMetrics>,
+    pub(super) server: ServerMetrics,
+    pub(super) tiered_storage: Arc<TieredStorageMetrics>,
+}
+
+impl BrokerMetrics {
+    /// Registers every broker metric, including those of disabled features.
+    #[must_use]
+    pub fn new(registry: &Registry) -> Self {
+        Self {
+            api: Arc::new(ApiMetrics::new(registry)),
+            coordinators: CoordinatorMetrics::new(registry),
+            fetcher_sent_bytes: replication_control_bytes_out(registry),
+            remote_wal: Arc::new(RemoteWalMetrics::new(registry)),
+            replicas: Arc::new(ReplicaMetrics::new(registry)),
+            server: ServerMetrics::new(registry),
+            tiered_storage: Arc::new(TieredStorageMetrics::new(registry)),
+        }
+    }
+}
+
+/// The values of Kafka's `BrokerState` gauge that this broker reports.
+#[derive(Clone, Copy)]
+pub(super) enum ReportedState {
+    Starting = 1,
+    Running = 3,
+    ShuttingDown = 6,
+}
+
+/// The broker's state and the load of its shards.
+pub(super) struct ServerMetrics {
+    state: Gauge,
+    /// Messages in each shard's mailbox.
+    mailbox_size: Gauges,
+    /// Each shard's idle ratio in millionths: averaged under both of Kafka's names, and per shard under Sakia's.
+    idle: [Gauges; 3],
+}
+
+impl ServerMetrics {
+    fn new(registry: &Registry) -> Self {
+        let state = Description::new(
+            "kafka_server_kafkaserver_brokerstate",
+            "1 until the controller lets this broker serve, 3 while it does, 6 when it stops.",
+        );
+        let queue = Description::new(
+            "kafka_network_requestchannel_requestqueuesize",
+            "Messages, requests among them, that a shard has not taken yet.",
+        );
+        let queue = queue.labels(&["shard"]).kafka("kafka.network:type=RequestChannel,name=RequestQueueSize");
+        let idle = |name| {
+            let help = "Part of the last second in which shards had nothing to do, 0 to 1.";
+            Description::new(name, help).labels(&["shard"]).unit(Unit::Millionth)
+        };
+        let idle_together = |name, kafka| registry.gauges(idle(name).whole(Whole::Mean).kafka(kafka));
+        Self {
+            state: registry.gauges(state.kafka("kafka.server:type=KafkaServer,name=BrokerState")).with(&[]),
+            mailbox_size: registry.gauges(queue),
+            idle: [
+                idle_together(
+                    "kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent",
+                    "kafka.server:type=KafkaRequestHandlerPool,name=RequestHandlerAvgIdlePercent",
+                ),
+                idle_together(
+                    "kafka_network_socketserver_networkprocessoravgidle_percent",
+                    "kafka.network:type=SocketServer,name=NetworkProcessorAvgIdlePercent",
+                ),
+                registry.gauges(idle("sakia_shard_idle_ratio")),
+            ],
+        }
+    }
+
+    pub(super) fn set_state(&self, state: ReportedState) {
+        self.state.set(state as i64);
+    }
+
+    pub(super) fn set_mailbox_size(&self, shard: &str, messages: usize) {
+        self.mailbox_size.with(&[shard]).set(number(messages));
+    }
+
+    pub(super) fn set_idle_ratio(&self, shard: &str, ratio: f64) {
+        #[expect(clippy::cast_possible_truncation, reason = "the value is at most one million")]
+        let millionths = (ratio.clamp(0.0, 1.0) * 1e6) as i64;
+        for family in &self.idle {
+            family.with(&[shard]).set(millionths);
+        }
+    }
+}
+
+/// Measures the fraction of time for which the current thread is idle.
+pub(super) struct IdleSampler {
+    sampled_at: Moment,
+    idle_time: Duration,
+}
+
+impl IdleSampler {
+    pub(super) fn new() -> Self {
+        Self { sampled_at: now(), idle_time: idle_time() }
+    }
+
+    /// Returns the idle ratio since the previous sample, or `None` if no time has passed.
+    pub(super) fn sample(&mut self) -> Option<f64> {
+        let previous = std::mem::replace(self, Self::new());
+        let elapsed = (self.sampled_at - previous.sampled_at).as_secs_f64();
+        (elapsed > 0.0).then(|| self.idle_time.saturating_sub(previous.idle_time).as_secs_f64() / elapsed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shard_gauges_are_aggregated_per_broker() {
+        let registry = Registry::new();
+        let metrics = BrokerMetrics::new(&registry);
+        let replicas = &metrics.replicas.replicas;
+        for (shard, value) in [("0", 200_000), ("1", 600_000)] {
+            replicas.leaders.with(&[shard]).set(value);
+            replicas.max_lag.with(&[shard]).set(value);
+            metrics.server.idle.iter().for_each(|family| family.with(&[shard]).set(value));
+        }
+        let mut page = String::new();
+        registry.render(&mut page);
+        for line in [
+            "kafka_server_replicamanager_leadercount 800000",
+            "kafka_server_replicafetchermanager_maxlag 600000",
+            "kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent 0.4",
+            "kafka_network_socketserver_networkprocessoravgidle_percent 0.4",
+            "sakia_shard_idle_ratio{shard=\"1\"} 0.6",
+        ] {
+            assert!(page.lines().any(|rendered| rendered == line), "{line} is missing in {page}");
+        }
+    }
+}
