@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- The unchanged Apache Kafka 4.3.1 tools and broker, as jars: the tools judge Sakia (run.py), the broker is the
-     reference of perf. Nothing here is compiled; `mvn dependency:copy-dependencies` fetches the jars. -->
+<!-- Declares the jars of Apache Kafka 4.3.1. The integration tests run its tools against Sakia, and perf uses its broker
+     as the baseline. Nothing is compiled here: `mvn dependency:copy-dependencies` downloads the jars. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>sakia.tests</groupId>

@@ -1,0 +1,1 @@
+"""Infrastructure for the integration tests: clusters, clients, fault injection and shared assertions."""

@@ -1,0 +1,118 @@
+"""Observes whether followers replicate through the remote WAL or directly from the leader."""
+
+import contextlib
+import time
+
+from support.cluster import BROKERS
+from support.scale import scaled
+from support.wait import eventually, wait_for
+
+# The broker metric that counts each kind of object store request, by the name that the bucket's ledger uses.
+REQUEST_METRICS = {
+    "put": "kafka_server_remote_wal_put_requests_total",
+    "get": "kafka_server_remote_wal_get_requests_total",
+    "delete": "sakia_wal_delete_requests_total",
+    "list": "sakia_wal_list_requests_total",
+}
+# The `purpose` label of each kind of request under steady load, when no broker starts or recovers.
+STEADY_STATE_PURPOSES = {"put": "wal", "get": "follower", "delete": "sweep", "list": "sweep"}
+# A broker that has been idle for ten seconds keeps its connection to the store open with a GET.
+KEEPALIVE_PURPOSE = "warm"
+FALLBACKS = "sakia_wal_fallbacks_total"
+
+# Keeps followers from falling back to direct replication when the store is briefly slow.
+NO_FALLBACK = {"remote.wal.fallback.after.ms": 60_000}
+
+# The load of the client tests. It fills at least three segments in each of six partitions.
+CLIENT_RECORDS = scaled(100_000, gate=50_000)
+CLIENT_SEGMENT_BYTES = 1 << 20
+
+
+def direct_replication_bytes(cluster, topics):
+    return sum(cluster.topic_metric("replicationbytesout_total", topic) for topic in topics)
+
+
+def remote_wal_bytes(cluster, topics):
+    return sum(cluster.metric(f'kafka_server_remote_wal_fetch_bytes_total{{topic="{topic}"}}') for topic in topics)
+
+
+def wait_for_remote_wal(cluster, topics, timeout, quiet_period=2.0):
+    """Waits until followers have received records only through the remote WAL for `quiet_period` seconds."""
+    started = quiet_since = time.monotonic()
+    direct, remote = direct_replication_bytes(cluster, topics), remote_wal_bytes(cluster, topics)
+    while True:
+        time.sleep(0.2)
+        now, direct_now = time.monotonic(), direct_replication_bytes(cluster, topics)
+        if direct_now != direct:
+            quiet_since, direct, remote = now, direct_now, remote_wal_bytes(cluster, topics)
+        elif now - quiet_since > quiet_period and remote_wal_bytes(cluster, topics) > remote:
+            return
+        assert now - started < timeout + quiet_period, "replication did not return to the remote WAL"
+
+
+def _request_counts(cluster):
+    counts = {}
+    for verb, name in REQUEST_METRICS.items():
+        by_purpose = cluster.metric_by_label(name, "purpose")
+        counts[verb] = by_purpose.total()
+        expected = by_purpose[STEADY_STATE_PURPOSES[verb]] + by_purpose[KEEPALIVE_PURPOSE]
+        counts[f"unexpected {verb}"] = counts[verb] - expected
+    counts["objects"] = cluster.metric("sakia_wal_objects_total")
+    counts["multi-partition objects"] = cluster.metric("sakia_wal_objects_of_several_total")
+    counts["fallbacks"] = cluster.metric(FALLBACKS)
+    ledger = cluster.ledger()
+    return counts | {f"ledger {verb}": sum(ledger[verb].values()) for verb in REQUEST_METRICS}
+
+
+@contextlib.contextmanager
+def assert_efficient_remote_wal(cluster, topic):
+    """Asserts that the records produced in the block are replicated efficiently through the remote WAL.
+
+    Objects combine several partitions, each is read about once, no record goes directly from leader to follower, and
+    the brokers count the same requests as the bucket.
+    """
+    samples = []
+
+    def stable_counts():
+        # Brokers publish their request counts five times per second, so ten equal samples include an update.
+        samples.append(_request_counts(cluster))
+        return samples[-10:] == samples[-1:] * 10 and samples[-1]
+
+    before = wait_for("the request counts to stabilize", stable_counts, 20)
+    yield
+
+    def counts_matching_ledger():
+        delta = {name: count - before[name] for name, count in _request_counts(cluster).items()}
+        assert all(delta[verb] == delta[f"ledger {verb}"] for verb in REQUEST_METRICS), delta
+        return delta
+
+    delta = eventually(counts_matching_ledger, 20)
+    assert not any(delta[f"unexpected {verb}"] for verb in REQUEST_METRICS), delta
+    assert delta["objects"] > 0
+    # Both ratios get worse if the client or a broker has to wait for a CPU, so the gate checks them only roughly.
+    assert delta["multi-partition objects"] / delta["objects"] >= scaled(0.9, gate=0.3)
+    # Hedged and failed requests count as well.
+    assert delta["get"] / delta["objects"] <= scaled(1.05, gate=1.25)
+    assert delta["fallbacks"] == 0
+    assert direct_replication_bytes(cluster, [topic]) == 0
+
+
+def bytes_out(cluster, topic):
+    """Returns the bytes that each broker has sent to consumers."""
+    return {node: cluster.topic_metric("bytesout_total", topic, [node]) for node in BROKERS}
+
+
+@contextlib.contextmanager
+def assert_served_by_broker_2(cluster, topic, expected_bytes):
+    """Asserts that broker 2 serves the consumer in the block, also for the partitions that it follows (KIP-392)."""
+    before = bytes_out(cluster, topic)
+    yield
+    after = bytes_out(cluster, topic)
+    assert after[2] - before[2] >= 0.9 * expected_bytes
+    assert after[1] - before[1] <= 0.1 * expected_bytes
+
+
+def assert_segments_rolled(cluster, topic, partitions):
+    for node in BROKERS:
+        for partition in range(partitions):
+            assert len(cluster.segments(node, topic, partition)) >= 3
