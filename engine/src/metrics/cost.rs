@@ -1,82 +1,90 @@
-//! What a broker pays for: requests to the bucket by purpose, bytes between zones, and both in dollars.
+//! Cost metrics: object store requests by purpose, cross-zone traffic, and the cost of both in dollars.
 //!
-//! Path: the combiner shows the store's counts here five times a second; owner shards count bytes between zones.
-//! Invariant: requests over all purposes equal what the bucket's ledger holds of this broker, to the request.
+//! The combiner copies the store's request counts here five times per second, and the shards count cross-zone bytes
+//! directly. Summed over all purposes, the request counts equal the number of requests that the store received from
+//! this broker.
 
 use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Registry, Unit};
 use sakia_remote::cost::{Cause, billionths};
 use sakia_remote::store::{Purpose, StatusClass, StoreCounters, Verb};
 
-/// Counters of one broker.
+/// The cost metrics of one broker.
 pub struct BillCounters {
-    /// By verb; each by purpose and class of the answer.
+    /// One family per HTTP method, labelled by purpose and status class.
     requests: [(Verb, Counters); 5],
     sent_bytes: Counters,
     received_bytes: Counters,
-    /// Bytes of fetches by followers in other zones and of the answers, without records.
+    /// The bytes of fetch requests and responses exchanged with followers in other zones, excluding records.
     pub control_bytes: Counter,
-    /// Record bytes to followers in other zones.
+    /// The record bytes sent to followers in other zones.
     pub record_bytes: Counter,
     dollars: Counters,
-    /// Whose prices these dollars follow.
+    /// An info metric whose label names the source of the prices.
     pub prices: Gauges,
-    /// Age at which objects are put under steady load, in microseconds.
+    /// The effective batching window of WAL uploads under continuous load, in microseconds.
     pub window: Gauge,
-    /// PUTs beyond the ceiling.
+    /// PUT requests that exceeded the rate limit or the budget.
     pub above_ceiling: Counter,
 }
 
-/// Requests of one verb.
+/// Describes the request counter of one HTTP method.
 const fn requests(verb: Verb) -> Description {
     let (name, help) = match verb {
-        Verb::Put => ("kafka_server_remote_wal_put_requests_total", "PUTs sent to the bucket, each attempt counted."),
-        Verb::Get => ("kafka_server_remote_wal_get_requests_total", "GETs sent to the bucket, each attempt counted."),
-        Verb::Head => ("sakia_wal_head_requests_total", "HEADs sent to the bucket, each attempt counted."),
-        Verb::Delete => ("sakia_wal_delete_requests_total", "Deletes sent to the bucket, each attempt counted."),
-        Verb::List => ("sakia_wal_list_requests_total", "Lists sent to the bucket, each attempt counted."),
+        Verb::Put => ("kafka_server_remote_wal_put_requests_total", "PUT requests to WAL buckets, including retries."),
+        Verb::Get => ("kafka_server_remote_wal_get_requests_total", "GET requests to WAL buckets, including retries."),
+        Verb::Head => ("sakia_wal_head_requests_total", "HEAD requests to WAL buckets, including retries."),
+        Verb::Delete => ("sakia_wal_delete_requests_total", "Delete requests to WAL buckets, including retries."),
+        Verb::List => ("sakia_wal_list_requests_total", "LIST requests to WAL buckets, including retries."),
     };
     Description::new(name, help).labels(&["purpose", "status"])
 }
 
 impl BillCounters {
-    /// Registers everything.
+    /// Registers the metrics.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let by_purpose = |name, help| registry.counters(Description::new(name, help).labels(&["purpose"]));
         let between_zones = registry.counters(
-            Description::new("sakia_cross_zone_bytes_total", "Bytes between this leader and followers in other zones.")
+            Description::new("sakia_cross_zone_bytes_total", "Bytes exchanged with followers in other zones.")
                 .labels(&["cause"]),
         );
-        let window = Description::new("sakia_wal_window_seconds", "Age at which objects are put under steady load.");
+        let window = Description::new(
+            "sakia_wal_window_seconds",
+            "Effective batching window of WAL uploads under continuous load.",
+        );
         let above = Description::new(
             "sakia_wal_puts_above_ceiling_total",
-            "PUTs beyond the rate or the budget: objects were full, or could not wait longer.",
+            "PUT requests that exceeded the rate limit or the budget because objects were full or could not \
+                 wait longer.",
         );
         Self {
             requests: Verb::ALL.map(|verb| (verb, registry.counters(requests(verb)))),
-            sent_bytes: by_purpose("sakia_wal_store_sent_bytes_total", "Bytes of object bodies sent to the bucket."),
+            sent_bytes: by_purpose("sakia_wal_store_sent_bytes_total", "Object bytes uploaded to WAL buckets."),
             received_bytes: by_purpose(
                 "sakia_wal_store_received_bytes_total",
-                "Bytes of object bodies read from the bucket.",
+                "Object bytes downloaded from WAL buckets.",
             ),
             control_bytes: between_zones.with(&[Cause::Control.name()]),
             record_bytes: between_zones.with(&[Cause::Records.name()]),
             dollars: registry.counters(
                 Description::new(
                     "sakia_cost_dollars_total",
-                    "What was paid for so far, at the prices of the settings.",
+                    "Estimated cumulative cost in US dollars at the configured prices.",
                 )
                 .labels(&["cause"])
                 .unit(Unit::Billionth),
             ),
-            prices: registry
-                .gauges(Description::new("sakia_cost_prices", "Where the prices are from.").labels(&["source"])),
+            prices: registry.gauges(
+                Description::new("sakia_cost_prices", "Always 1. The label names the source of the prices.")
+                    .labels(&["source"]),
+            ),
             window: registry.gauges(window.unit(Unit::Millionth)).with(&[]),
             above_ceiling: registry.counters(above).with(&[]),
         }
     }
 
-    /// Shows what the store has counted. The series of a purpose and verb begin with their first request.
+    /// Publishes the store's cumulative request counts. A series appears with the first request of its purpose and
+    /// method.
     pub fn show_requests(&self, store: &StoreCounters) {
         for purpose in Purpose::ALL {
             let counts = store.counts_for(purpose);
@@ -90,7 +98,7 @@ impl BillCounters {
         }
     }
 
-    /// Shows a bill of everything so far.
+    /// Publishes the cumulative costs, which are given in dollars.
     pub fn show_dollars(&self, bill: &[(Cause, f64)]) {
         for (cause, dollars) in bill {
             raise(&self.dollars.with(&[cause.name()]), billionths(*dollars));
@@ -98,7 +106,7 @@ impl BillCounters {
     }
 }
 
-/// Counts up to `total`; nobody else counts there.
+/// Advances `counter` to `total`. The caller must be the counter's only writer.
 fn raise(counter: &Counter, total: u64) {
     counter.add(total.saturating_sub(counter.value()));
 }
@@ -108,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_shown_by_purpose_and_follow_the_store() {
+    fn request_metrics_mirror_the_store_by_purpose() {
         let (registry, store) = (Registry::new(), StoreCounters::default());
         let bill = BillCounters::new(&registry);
         store.attempt(Verb::Put, StatusClass::Success);
@@ -129,6 +137,6 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line} is missing in {text}");
         }
-        assert!(!text.contains("sakia_wal_list_requests_total{"), "nothing was listed");
+        assert!(!text.contains("sakia_wal_list_requests_total{"), "no LIST request was sent");
     }
 }

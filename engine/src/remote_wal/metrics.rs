@@ -4,7 +4,8 @@ use sakia_metrics::{Counter, Counters, Description, Gauges, Histogram, Registry,
 
 use crate::metrics::cost::BillCounters;
 
-/// Histogram bounds for object latencies. They are 0.25 ms apart in the range of fast stores, so that medians are precise.
+/// Histogram bounds for object latencies, in microseconds. They are 0.25 ms apart in the range of fast stores, so that
+/// medians are precise.
 const OBJECT_MICROS: &[u64] = &[
     500, 1_000, 2_000, 3_000, 3_250, 3_500, 3_750, 4_000, 4_250, 4_500, 4_750, 5_000, 5_250, 5_500, 5_750, 6_000,
     6_250, 6_500, 6_750, 7_000, 7_250, 7_500, 7_750, 8_000, 8_250, 8_500, 8_750, 9_000, 9_250, 9_500, 9_750, 10_000,
@@ -48,33 +49,40 @@ impl RemoteWalMetrics {
             registry.histograms(Description::new(name, help).unit(Unit::Millionth), OBJECT_MICROS).with(&[])
         };
         Self {
-            queued_bytes: by_stream("sakia_wal_queued_bytes", "Record bytes that wait for an object to be put in."),
-            queued_ranges: by_stream("sakia_wal_queued_ranges", "Ranges of partitions that wait for an object."),
-            objects: counter("sakia_wal_objects_total", "Combined objects written."),
-            objects_of_several: counter("sakia_wal_objects_of_several_total", "Objects with several partitions."),
-            object_bytes: counter("sakia_wal_object_bytes_total", "Bytes of combined objects written."),
+            queued_bytes: by_stream("sakia_wal_queued_bytes", "Record bytes waiting to be uploaded to the remote WAL."),
+            queued_ranges: by_stream(
+                "sakia_wal_queued_ranges",
+                "Partition ranges waiting to be uploaded to the remote WAL.",
+            ),
+            objects: counter("sakia_wal_objects_total", "WAL objects uploaded."),
+            objects_of_several: counter(
+                "sakia_wal_objects_of_several_total",
+                "Uploaded WAL objects that contain more than one partition.",
+            ),
+            object_bytes: counter("sakia_wal_object_bytes_total", "Total size of the uploaded WAL objects."),
             announcements_dropped: counter(
                 "sakia_wal_metadata_dropped_total",
-                "Objects that __remote_wal_log_metadata was not told of.",
+                "WAL metadata records that could not be written to __remote_wal_log_metadata.",
             ),
-            object_gets: counter("sakia_wal_object_gets_total", "Objects read for followers."),
+            object_gets: counter("sakia_wal_object_gets_total", "WAL objects downloaded for followers."),
             get_failures: registry.counters(
                 Description::new(
                     "sakia_wal_get_failures_total",
-                    "Reads of an object that gave nothing: the bucket did not answer (`unavailable`) or refused \
-                     (`refused`), the object was gone (`missing`), or what came was wrong (`damaged`, `too_short`, \
-                     `bad_reply`).",
+                    "Failed attempts to download a WAL object: the store was unreachable (`unavailable`) or rejected \
+                     the request (`refused`), the object did not exist (`missing`), or the response was invalid \
+                     (`damaged`, `too_short`, `bad_reply`).",
                 )
                 .labels(&["reason"]),
             ),
             hedged: registry.counters(
-                Description::new("sakia_wal_hedged_requests_total", "Requests sent a second time.").labels(&["verb"]),
+                Description::new("sakia_wal_hedged_requests_total", "Slow requests that were sent a second time.")
+                    .labels(&["verb"]),
             ),
-            put_micros: micros("kafka_server_remote_wal_put_seconds", "Time of PUTs of combined objects."),
-            get_micros: micros("kafka_server_remote_wal_get_seconds", "Time of GETs of combined objects."),
+            put_micros: micros("kafka_server_remote_wal_put_seconds", "Latency of WAL object uploads."),
+            get_micros: micros("kafka_server_remote_wal_get_seconds", "Latency of WAL object downloads."),
             publish_micros: micros(
                 "sakia_wal_publish_age_seconds",
-                "Age of an object's oldest byte when its PUT was answered.",
+                "Age of a WAL object's oldest record when its upload completed.",
             ),
             bill: BillCounters::new(registry),
         }

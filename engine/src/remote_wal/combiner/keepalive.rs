@@ -1,9 +1,9 @@
 //! Keeps the connections to an idle bucket open.
 //!
-//! The HTTP client closes a connection that has been idle for `CONNECTION_IDLE_MAX`, shortly before the store would. The
-//! next upload, and the downloads that follow it, would then each pay for two round trips, a few milliseconds of CPU
-//! for the TLS handshake and, on S3 Express, a new session. To avoid that, the broker reads the three-byte label of a
-//! bucket whenever the bucket has been idle for ten seconds.
+//! The HTTP client closes a connection that has been idle for `CONNECTION_IDLE_MAX`, shortly before the store would.
+//! The next upload, and the downloads that follow it, would then each pay for two round trips, a few milliseconds of
+//! CPU for the TLS handshake and, on S3 Express, a new session. To avoid that, the broker reads the three-byte label of
+//! a bucket whenever the bucket has been idle for ten seconds.
 //!
 //! With one store thread this adds at most 259,200 GET requests per bucket and month, which cost $0.01 on S3 Express
 //! and $0.10 on S3 Standard. Nothing is sent until a partition on this broker uses the remote WAL.

@@ -65,7 +65,7 @@ pub(super) async fn run(gc: Rc<WalGc>) {
                 result = collect_other_incarnations(context, bucket, &live).await.map_err(Disagreement::Store);
             }
             if let Err(error) = result {
-                debug!(bucket = bucket.index, %error, "failed to clean up earlier cluster incarnations; retrying later");
+                debug!(bucket = bucket.index, %error, "failed to clean up earlier incarnations; retrying later");
             }
         }
         may_delete = true;
@@ -117,7 +117,7 @@ async fn collect_other_incarnations(
             objects += delete_sequenced_streams(store, &space, now_ms).await?;
         }
         if objects > 0 {
-            info!(bucket = bucket.index, %incarnation, objects, "deleted WAL objects of an earlier cluster incarnation");
+            info!(bucket = bucket.index, %incarnation, objects, "deleted WAL objects of an earlier incarnation");
         }
     }
     Ok(())
@@ -154,7 +154,8 @@ async fn delete_plain_streams(store: &dyn ObjectStore, space: &KeySpace, now_ms:
     delete_all(store, &prefix).await
 }
 
-/// Deletes an incarnation's sequenced streams and its label if both have expired. Returns the number of deleted objects.
+/// Deletes an incarnation's sequenced streams and its label if both have expired. Returns the number of deleted
+/// objects.
 async fn delete_sequenced_streams(store: &dyn ObjectStore, space: &KeySpace, now_ms: i64) -> Result<usize, StoreError> {
     let (streams, label, cutoff) = (space.gapless_root(), space.label().to_string(), cutoff_ms(now_ms, FORGOTTEN_KEPT));
     // The label is checked last, because a broker that returns in the meantime renews it.

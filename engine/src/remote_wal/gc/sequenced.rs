@@ -35,8 +35,8 @@ use crate::remote_wal::messages::{RemoteWalMessage, StoredSlices, ToldLogs};
 use crate::remote_wal::object_ack::stream::StreamLocation;
 use crate::remote_wal::recovery::reader::{CONCURRENT_HEAD_READS, HeadReadError, READ_TIMEOUT, read_object_head};
 
-/// The minimum age at which the seals of an otherwise empty stream are deleted. A writer that was paused for longer must
-/// learn that its registration has ended before it finds the sealed position free.
+/// The minimum age at which the seals of an otherwise empty stream are deleted. A writer that was paused for longer
+/// must learn that its registration has ended before it finds the sealed position free.
 const SEAL_RETENTION: Duration = Duration::from_hours(24);
 
 /// The interval between passes over closed streams. It is long because LIST requests cost money. While a pass deletes
@@ -165,7 +165,8 @@ impl WalGc {
         by_shard
     }
 
-    /// Deletes the unneeded objects at the start of `numbers` from the open stream, up to one page. Returns their count.
+    /// Deletes the unneeded objects at the start of `numbers` from the open stream, up to one page. Returns their
+    /// count.
     async fn collect_oldest(&self, stream: &StreamLocation, numbers: Range<u64>) -> Result<usize, GcError> {
         let page = list_page(stream, numbers.start).await?;
         let candidates: Vec<(u64, u64)> = page.into_iter().take_while(|(number, _)| numbers.contains(number)).collect();

@@ -28,7 +28,8 @@ pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The initial delay between attempts.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The longest delay between attempts. Backing off this far keeps new leaders from prolonging an overload of the bucket.
+/// The longest delay between attempts. Backing off this far keeps new leaders from prolonging an overload of the
+/// bucket.
 pub(super) const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(5);
 const _: () = assert!(RETRY_BACKOFF_MAX.as_secs() < READ_TIMEOUT.as_secs());
 
@@ -106,7 +107,8 @@ pub(super) fn filter_slices(head: HeadView<'_>, partitions: &BTreeSet<PartitionK
     head.slices().enumerate().filter(|(_, slice)| partitions.contains(&slice.key)).collect()
 }
 
-/// Repeats a request with exponential backoff until it succeeds, the data turns out not to exist, or `deadline` is near.
+/// Repeats a request with exponential backoff until it succeeds, the data turns out not to exist, or `deadline` is
+/// near.
 pub(super) async fn with_retries<T>(
     deadline: Moment,
     attempt: impl AsyncFnMut() -> Result<T, StoreError>,

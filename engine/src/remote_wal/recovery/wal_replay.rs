@@ -9,8 +9,8 @@
 //! # Invariants
 //! - A stream is sealed only after the controller has fenced its writer. The objects below the lowest seal therefore
 //!   contain every record that was ever acknowledged from the stream.
-//! - Data that cannot be read is an error, and the leader retries. Only an uncleanly elected leader skips data, and only
-//!   data that the store confirms to be missing or corrupt.
+//! - Data that cannot be read is an error, and the leader retries. Only an uncleanly elected leader skips data, and
+//!   only data that the store confirms to be missing or corrupt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -338,7 +338,8 @@ impl StreamLocation {
     /// Returns the latest valid checkpoint and the number of objects that it covers, or an empty checkpoint if there is
     /// none.
     ///
-    /// A corrupt checkpoint can be skipped, because the objects hold the same information unless they have been deleted.
+    /// A corrupt checkpoint can be skipped, because the objects hold the same information unless they have been
+    /// deleted.
     async fn latest_checkpoint(&self) -> Result<(u64, Checkpoint), WalReadError> {
         let prefix = self.space.checkpoint_prefix(self.id);
         let (mut checkpoints, mut pages) = (Vec::new(), Pages::new(&*self.bucket.recovery_store, &prefix));
@@ -487,8 +488,8 @@ fn newest_object_to_read(last: u64, space: &KeySpace, stream: StreamId, resume_a
     resume_at.map_or(last, |number| number.min(last))
 }
 
-/// Returns whether a checkpointed log state describes a non-empty prefix of the log that `epochs` define. It does not if
-/// a later leader epoch starts below the state's end offset.
+/// Returns whether a checkpointed log state describes a non-empty prefix of the log that `epochs` define. It does not
+/// if a later leader epoch starts below the state's end offset.
 fn is_valid_prefix(epochs: &[Run], state: &LogState) -> bool {
     let latest = state.epochs.last().map(|(leader_epoch, _)| *leader_epoch);
     let next = epochs.iter().find(|epoch| Some(epoch.leader_epoch) > latest);

@@ -287,7 +287,7 @@ mod tests {
     use crate::remote_wal::recovery::test_support::{connect, object, object_at};
 
     #[test]
-    fn listing_tolerates_a_slow_store() {
+    fn listing_tolerates_high_latency() {
         let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
         let test = async move {
             let (object, _) = object();
