@@ -1,7 +1,8 @@
-//! Topics that come to be because a client asked for them, and the offsets topic when the first group appears.
+//! Creates topics automatically: those that clients request, and internal topics on first use.
 //!
-//! The answer comes when the shards of this broker have the topic, so that the client's next look finds it.
+//! The response is sent after all shards of this broker have the topic, so that the client's next request finds it.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,129 +18,146 @@ use sakia_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConf
 use sakia_remote::tier::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
 use tracing::{info, warn};
 
-use super::controllers::{Answer, Line};
-use super::{Broker, Place};
-use crate::cluster::controllers::ELSEWHERE_PAUSE;
+use super::context::ClusterContext;
+use super::controller_client::{Channel, ControllerResponse, NOT_CONTROLLER_RETRY_DELAY};
+use super::in_flight::InFlightLimit;
 
-/// How long a client's question waits for a topic that it creates: the controller's answer, then the shards' view.
-const AUTO_CREATE_MAX: Duration = Duration::from_secs(5);
+/// The total time that a request waits for the controller to create its topics and for the shards to apply them.
+const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Questions for missing topics under way. At the bound the answer is LEADER_NOT_AVAILABLE, so that clients ask again.
-const AUTO_CREATES_MAX: usize = 64;
+/// The maximum number of creation requests in flight. Further requests fail with LEADER_NOT_AVAILABLE, which clients
+/// retry.
+const IN_FLIGHT_MAX: usize = 64;
 
-/// Between looks whether the shards have a topic.
-const LOOK: Duration = Duration::from_millis(2);
+/// The interval between checks whether the shards have applied a new topic.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-type Codes = Vec<(String, ErrorCode)>;
+/// The error code for each topic name.
+type TopicResults = Vec<(String, ErrorCode)>;
 
-impl Broker {
-    pub(super) fn auto_create(self: &Rc<Self>, names: Vec<String>, reply: Reply<Codes>) {
-        let Some(place) = Place::take(&self.auto_creates, AUTO_CREATES_MAX) else {
+/// Creates missing topics through the controller, like Kafka's `AutoTopicCreationManager`.
+pub(super) struct AutoTopicCreator {
+    context: Rc<ClusterContext>,
+    in_flight: InFlightLimit,
+    /// The result of the last attempt to create `__consumer_offsets`.
+    last_offsets_topic_result: Cell<ErrorCode>,
+}
+
+impl AutoTopicCreator {
+    pub(super) fn new(context: Rc<ClusterContext>) -> Self {
+        let in_flight = InFlightLimit::new(IN_FLIGHT_MAX);
+        Self { context, in_flight, last_offsets_topic_result: Cell::new(ErrorCode::None) }
+    }
+
+    /// Starts creating those of the topics that do not exist. `reply` receives a result for every distinct name.
+    pub(super) fn submit(self: &Rc<Self>, names: Vec<String>, reply: Reply<TopicResults>) {
+        let Some(permit) = self.in_flight.try_acquire() else {
             let _ = reply.send(names.into_iter().map(|name| (name, ErrorCode::LeaderNotAvailable)).collect());
             return;
         };
-        let broker = self.clone();
+        let creator = self.clone();
         spawn(Class::Foreground, async move {
-            let codes = broker.create_topics(names).await;
-            // The client may have gone.
-            let _ = reply.send(codes);
-            drop(place);
+            let results = creator.create_topics(names).await;
+            // The client may have disconnected.
+            let _ = reply.send(results);
+            drop(permit);
         })
         .detach();
     }
 
-    async fn create_topics(&self, names: Vec<String>) -> Codes {
-        let deadline = now() + AUTO_CREATE_MAX;
+    fn topic_exists(&self, name: &str) -> bool {
+        self.context.image.borrow().topic_named(name).is_some()
+    }
+
+    async fn create_topics(&self, names: Vec<String>) -> TopicResults {
+        let config = &self.context.config;
+        let deadline = now() + AUTO_CREATE_TIMEOUT;
         let mut codes: BTreeMap<String, ErrorCode> = BTreeMap::new();
         for name in names {
-            let known = self.image.borrow().topic_named(&name).is_some();
-            let code = if known { ErrorCode::None } else { check_name(&name, &self.settings) };
+            let code = if self.topic_exists(&name) { ErrorCode::None } else { validate_name(&name, config) };
             codes.insert(name, code);
         }
-        let missing = |image: &sakia_metadata::Image, name: &str| image.topic_named(name).is_none();
-        let wanted: Vec<&String> = codes.iter().filter(|row| *row.1 == ErrorCode::None).map(|row| row.0).collect();
-        let topics: Vec<CreatableTopic> = {
-            let image = self.image.borrow();
-            wanted.iter().filter(|name| missing(&image, name)).map(|name| topic(name, &self.settings)).collect()
-        };
-        // The controller limits the total number of partitions that one request asks for explicitly.
+        let missing = codes.iter().filter(|(name, code)| **code == ErrorCode::None && !self.topic_exists(name));
+        let topics: Vec<CreatableTopic> = missing.map(|(name, _)| creatable_topic(name, config)).collect();
+        // The controller limits the total number of partitions that one request specifies explicitly.
         let most_partitions = topics.iter().filter_map(|topic| usize::try_from(topic.num_partitions).ok()).max();
         for topics in topics.chunks((TOPIC_PARTITIONS_MAX / most_partitions.unwrap_or(1)).max(1)) {
-            let timeout_ms = i32::try_from(AUTO_CREATE_MAX.as_millis()).expect("a few seconds");
+            let timeout_ms = i32::try_from(AUTO_CREATE_TIMEOUT.as_millis()).expect("the timeout fits in an i32");
             let request = CreateTopicsRequest { topics: topics.to_vec(), timeout_ms, validate_only: false };
-            let results = self.ask_for_topics(&request, deadline).await;
-            self.tell_of_offsets_topic(&results);
+            let results = self.send_request(&request, deadline).await;
+            self.log_offsets_topic_failure(&results);
             codes.extend(results);
         }
-        let created = codes.iter().filter(|row| *row.1 == ErrorCode::None).map(|row| row.0);
+        let created = codes.iter().filter(|(_, code)| **code == ErrorCode::None).map(|(name, _)| name);
         self.wait_for_topics(&created.collect::<Vec<_>>(), deadline).await;
         codes.into_iter().collect()
     }
 
-    async fn ask_for_topics(&self, request: &CreateTopicsRequest, deadline: Moment) -> Codes {
-        let answer = loop {
-            match self.controllers.call(Line::Admin, request, 7, deadline - now()).await {
+    async fn send_request(&self, request: &CreateTopicsRequest, deadline: Moment) -> TopicResults {
+        let controller = &self.context.controller;
+        let result = loop {
+            match controller.call(Channel::Admin, request, 7, deadline - now()).await {
                 Err(RpcError::Unreachable { .. }) if now() < deadline => {}
-                Ok(answer) if answer.is_elsewhere() && now() < deadline => {
-                    sleep(self.controllers.pause(ELSEWHERE_PAUSE)).await;
+                Ok(response) if response.is_not_controller() && now() < deadline => {
+                    sleep(controller.retry_delay(NOT_CONTROLLER_RETRY_DELAY)).await;
                 }
-                answer => break answer,
+                result => break result,
             }
         };
-        match answer {
-            Ok(answer) => answer.topics.into_iter().map(|row| (row.name, code_for_client(row.error_code))).collect(),
+        match result {
+            Ok(response) => {
+                response.topics.into_iter().map(|topic| (topic.name, code_for_client(topic.error_code))).collect()
+            }
             Err(error) => {
-                warn!(%error, "topics that clients asked for could not be created");
-                request.topics.iter().map(|row| (row.name.clone(), ErrorCode::LeaderNotAvailable)).collect()
+                warn!(%error, topics = request.topics.len(), "failed to auto-create topics");
+                request.topics.iter().map(|topic| (topic.name.clone(), ErrorCode::LeaderNotAvailable)).collect()
             }
         }
     }
 
-    /// Groups ask for their topic again and again, and few clients show why it does not come: that is told here, once for each reason.
-    fn tell_of_offsets_topic(&self, codes: &[(String, ErrorCode)]) {
-        let Some((_, code)) = codes.iter().find(|(name, _)| name == OFFSETS_TOPIC) else { return };
-        let is_told = self.offsets_topic.replace(*code) == *code;
-        if !is_told && !matches!(code, ErrorCode::None | ErrorCode::LeaderNotAvailable) {
+    /// Logs why `__consumer_offsets` cannot be created, because few clients report the reason. Clients keep retrying, so
+    /// the message is logged only when the error code changes.
+    fn log_offsets_topic_failure(&self, results: &[(String, ErrorCode)]) {
+        let Some((_, code)) = results.iter().find(|(name, _)| name == OFFSETS_TOPIC) else { return };
+        let is_repeated = self.last_offsets_topic_result.replace(*code) == *code;
+        if !is_repeated && !matches!(code, ErrorCode::None | ErrorCode::LeaderNotAvailable) {
             warn!(
                 code = code.name(),
-                "{OFFSETS_TOPIC} cannot be created, so no consumer group works: are there as many brokers as offsets.topic.replication.factor says?"
+                "failed to create {OFFSETS_TOPIC}, so consumer groups are unavailable; check that \
+                 offsets.topic.replication.factor does not exceed the number of brokers"
             );
         }
     }
 
-    /// Waits until every shard has applied metadata with these topics, or the deadline.
+    /// Waits until every shard has applied metadata that contains these topics, or until the deadline.
     async fn wait_for_topics(&self, names: &[&String], deadline: Moment) {
-        let seen = async {
-            let index = loop {
-                {
-                    let image = self.image.borrow();
-                    if names.iter().all(|name| image.topic_named(name).is_some()) {
-                        break image.index;
-                    }
-                }
-                sleep(LOOK).await;
-            };
-            while self.applied_index() < Some(index) {
-                sleep(LOOK).await;
+        let applied = async {
+            while !names.iter().all(|name| self.topic_exists(name)) {
+                sleep(POLL_INTERVAL).await;
+            }
+            let index = self.context.image.borrow().index;
+            while self.context.applied_index() < Some(index) {
+                sleep(POLL_INTERVAL).await;
             }
         };
-        if timeout(deadline - now(), seen).await.is_err() {
-            info!(topics = names.len(), "topics that clients asked for are not known here yet");
+        if timeout(deadline - now(), applied).await.is_err() {
+            info!(topics = names.len(), "timed out waiting for auto-created topics to appear in the metadata");
         }
     }
 }
 
-/// Whether a client may bring a topic of this name to be.
-fn check_name(name: &str, settings: &Settings) -> ErrorCode {
-    let comes_by_itself = name == OFFSETS_TOPIC || (name == TIER_METADATA_TOPIC && settings.tier.enabled);
+/// Returns the error code for a topic name that must not be created automatically, or `ErrorCode::None`.
+fn validate_name(name: &str, config: &Settings) -> ErrorCode {
+    let is_created_on_demand = name == OFFSETS_TOPIC || (name == TIER_METADATA_TOPIC && config.tier.enabled);
     match check_topic_name(name) {
         Err(error) => ErrorCode::from_wire(error.code()),
-        Ok(()) if is_internal(name) && !comes_by_itself => ErrorCode::UnknownTopicOrPartition,
+        Ok(()) if is_internal(name) && !is_created_on_demand => ErrorCode::UnknownTopicOrPartition,
         Ok(()) => ErrorCode::None,
     }
 }
 
-/// Somebody else may have been faster; and what a client cannot mend it asks for again.
+/// Maps the controller's error code to the one for the client. Losing a race to create the topic counts as success, and
+/// transient failures become a retriable error.
 fn code_for_client(code: i16) -> ErrorCode {
     match ErrorCode::from_wire(code) {
         ErrorCode::TopicAlreadyExists => ErrorCode::None,
@@ -148,37 +166,37 @@ fn code_for_client(code: i16) -> ErrorCode {
     }
 }
 
-fn topic(name: &str, settings: &Settings) -> CreatableTopic {
+fn creatable_topic(name: &str, config: &Settings) -> CreatableTopic {
     // As in Kafka (KIP-1211), a default that is set on this broker wins. Otherwise -1 selects the controller's default.
-    let if_set = |key: &str, value: usize| settings.texts.contains_key(key).then_some(value);
-    let plain = CreatableTopic {
+    let if_set = |key: &str, value: usize| config.texts.contains_key(key).then_some(value);
+    let base = CreatableTopic {
         name: name.to_owned(),
-        num_partitions: if_set("num.partitions", settings.partitions_default)
-            .map_or(-1, |count| i32::try_from(count).expect("the range of the setting fits")),
-        replication_factor: if_set("default.replication.factor", settings.replication_default)
-            .map_or(-1, |count| i16::try_from(count).expect("the range of the setting fits")),
+        num_partitions: if_set("num.partitions", config.partitions_default)
+            .map_or(-1, |count| i32::try_from(count).expect("the config value is range-checked")),
+        replication_factor: if_set("default.replication.factor", config.replication_default)
+            .map_or(-1, |count| i16::try_from(count).expect("the config value is range-checked")),
         ..CreatableTopic::default()
     };
-    let tier = &settings.tier;
-    let (partitions, replicas, kept) = match name {
-        OFFSETS_TOPIC => (settings.groups.partitions, settings.groups.replication_factor, None),
+    let tier = &config.tier;
+    let (partitions, replicas, retention) = match name {
+        OFFSETS_TOPIC => (config.groups.partitions, config.groups.replication_factor, None),
         TIER_METADATA_TOPIC => (tier.metadata_partitions, tier.metadata_replicas, tier.metadata_retention),
-        _ => return plain,
+        _ => return base,
     };
-    let config =
-        |name: &str, value: &str| CreatableTopicConfig { name: name.to_owned(), value: Some(value.to_owned()) };
-    // It is replayed whole: without compaction a group would lose its offsets by any deletion, and the slow store its segments.
-    let kept_ms = kept.map_or_else(|| "-1".to_owned(), |kept| kept.as_millis().to_string());
-    let mut configs = vec![config("retention.ms", &kept_ms), config("retention.bytes", "-1")];
+    let entry = |name: &str, value: &str| CreatableTopicConfig { name: name.to_owned(), value: Some(value.to_owned()) };
+    // Both topics are replayed from the start and are not compacted. Deleting records would lose committed offsets or
+    // remote segment metadata, so retention is unlimited by default.
+    let retention_ms = retention.map_or_else(|| "-1".to_owned(), |retention| retention.as_millis().to_string());
+    let mut configs = vec![entry("retention.ms", &retention_ms), entry("retention.bytes", "-1")];
     if name == TIER_METADATA_TOPIC && replicas >= TIER_METADATA_MIN_INSYNC_REPLICAS {
         // Leaders enforce this minimum in any case. The controller needs it to track eligible leader replicas.
-        configs.push(config("min.insync.replicas", &TIER_METADATA_MIN_INSYNC_REPLICAS.to_string()));
+        configs.push(entry("min.insync.replicas", &TIER_METADATA_MIN_INSYNC_REPLICAS.to_string()));
     }
     CreatableTopic {
-        num_partitions: i32::try_from(partitions).expect("the range of the setting fits"),
-        replication_factor: i16::try_from(replicas).expect("the range of the setting fits"),
+        num_partitions: i32::try_from(partitions).expect("the config value is range-checked"),
+        replication_factor: i16::try_from(replicas).expect("the config value is range-checked"),
         configs,
-        ..plain
+        ..base
     }
 }
 
@@ -187,8 +205,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_metadata_topic_is_created_as_the_settings_say() {
-        let texts = [
+    fn internal_topics_are_created_with_the_configured_values() {
+        let properties = [
             ("node.id", "1"),
             ("log.dirs", "/data"),
             ("controller.quorum.voters", "3@127.0.0.1:9093"),
@@ -196,15 +214,15 @@ mod tests {
             ("rlmm.config.remote.log.metadata.topic.replication.factor", "2"),
             ("rlmm.config.remote.log.metadata.topic.retention.ms", "5000"),
         ];
-        let texts = texts.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let (settings, _) = Settings::from_properties(&texts).expect("valid");
-        let kept = |name: &str| {
-            let topic = topic(name, &settings);
-            let row = topic.configs.iter().find(|config| config.name == "retention.ms").expect("it is set");
-            (topic.num_partitions, row.value.clone().unwrap_or_default())
+        let properties = properties.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        let (config, _) = Settings::from_properties(&properties).expect("the config is valid");
+        let partitions_and_retention = |name: &str| {
+            let topic = creatable_topic(name, &config);
+            let entry = topic.configs.iter().find(|entry| entry.name == "retention.ms").expect("retention.ms is set");
+            (topic.num_partitions, entry.value.clone().unwrap_or_default())
         };
-        assert_eq!(kept(TIER_METADATA_TOPIC), (50, "5000".to_owned()));
-        assert_eq!(kept(OFFSETS_TOPIC), (50, "-1".to_owned()));
-        assert_eq!(topic(TIER_METADATA_TOPIC, &settings).replication_factor, 2);
+        assert_eq!(partitions_and_retention(TIER_METADATA_TOPIC), (50, "5000".to_owned()));
+        assert_eq!(partitions_and_retention(OFFSETS_TOPIC), (50, "-1".to_owned()));
+        assert_eq!(creatable_topic(TIER_METADATA_TOPIC, &config).replication_factor, 2);
     }
 }

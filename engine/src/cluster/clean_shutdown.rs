@@ -1,4 +1,4 @@
-//! The mark of a clean stop.
+//! Writes the clean shutdown marker.
 
 use std::io;
 use std::path::Path;
@@ -6,11 +6,12 @@ use std::path::Path;
 use sakia_log::checkpoint::CleanStop;
 use sakia_protocol::ids::BrokerEpoch;
 
-/// Says in the data folder that this broker epoch stopped cleanly (R3). Called last, on any shard, when every log of the
-/// folder is closed; `broker_epoch` is what `run` gave.
+/// Records in the log directory that `broker_epoch`, as returned by [`super::run`], shut down cleanly (R3).
+///
+/// Call this last, after every log in the directory has been closed. It may run on any shard.
 ///
 /// # Errors
-/// The disk failed; the next start is then taken for one after a crash.
-pub async fn leave_clean_stop(folder: &Path, broker_epoch: Option<BrokerEpoch>) -> io::Result<()> {
-    CleanStop { broker_epoch }.leave(folder).await
+/// Returns the I/O error if the marker cannot be written. The next start is then treated as an unclean restart.
+pub async fn leave_clean_stop(log_dir: &Path, broker_epoch: Option<BrokerEpoch>) -> io::Result<()> {
+    CleanStop { broker_epoch }.leave(log_dir).await
 }

@@ -1,4 +1,4 @@
-//! Requests of clients that the controller decides: sent on as they came, answered as it answers.
+//! Forwards clients' admin requests to the active controller. Requests and responses pass through unchanged.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -8,42 +8,54 @@ use sakia_io::{Class, Reply, now, sleep, spawn};
 use sakia_network::peer::RpcError;
 use tracing::debug;
 
-use super::controllers::Forwarded;
-use super::{Broker, Place};
-use crate::cluster::controllers::ELSEWHERE_PAUSE;
+use super::context::ClusterContext;
+use super::controller_client::{ControllerClient, ForwardOutcome, NOT_CONTROLLER_RETRY_DELAY};
+use super::in_flight::InFlightLimit;
 
-/// Requests of clients on their way to the controller. At the bound further ones are answered REQUEST_TIMED_OUT at once.
-const FORWARDS_MAX: usize = 256;
+/// The maximum number of forwarded requests in flight. Further requests fail immediately with REQUEST_TIMED_OUT.
+const IN_FLIGHT_MAX: usize = 256;
 
-impl Broker {
-    /// Sends a request on; the reply is the frame of the answer, or `None` if there will be none.
-    pub(super) fn forward(self: &Rc<Self>, frame: Bytes, limit: Duration, reply: Reply<Option<Bytes>>) {
-        let Some(place) = Place::take(&self.forwards, FORWARDS_MAX) else {
+/// Forwards each request in a task of its own.
+pub(super) struct Forwarder {
+    context: Rc<ClusterContext>,
+    in_flight: InFlightLimit,
+}
+
+impl Forwarder {
+    pub(super) fn new(context: Rc<ClusterContext>) -> Self {
+        Self { context, in_flight: InFlightLimit::new(IN_FLIGHT_MAX) }
+    }
+
+    /// Starts forwarding a request frame. `reply` receives the response frame, or `None` if the request failed.
+    pub(super) fn forward(&self, frame: Bytes, timeout: Duration, reply: Reply<Option<Bytes>>) {
+        let Some(permit) = self.in_flight.try_acquire() else {
             let _ = reply.send(None);
             return;
         };
-        let broker = self.clone();
+        let context = self.context.clone();
         spawn(Class::Foreground, async move {
-            let answer = broker.forwarded(&frame, limit).await;
-            let _ = reply.send(answer);
-            drop(place);
+            let response = forward_with_retry(&context.controller, &frame, timeout).await;
+            let _ = reply.send(response);
+            drop(permit);
         })
         .detach();
     }
+}
 
-    /// Only what was not sent, or came to a controller that is not the active one, is sent again.
-    async fn forwarded(&self, frame: &Bytes, limit: Duration) -> Option<Bytes> {
-        let deadline = now() + limit;
-        loop {
-            match self.controllers.forward(frame.clone(), deadline - now()).await {
-                Ok(Forwarded::Answer(answer)) => return Some(answer),
-                Ok(Forwarded::Elsewhere) if now() < deadline => sleep(self.controllers.pause(ELSEWHERE_PAUSE)).await,
-                Ok(Forwarded::Elsewhere) => return None,
-                Err(RpcError::Unreachable { .. }) if now() < deadline => {}
-                Err(error) => {
-                    debug!(%error, "a request was forwarded without an answer");
-                    return None;
-                }
+/// Retries only if the request cannot have taken effect, because it was never sent or reached an inactive controller.
+async fn forward_with_retry(controller: &ControllerClient, frame: &Bytes, timeout: Duration) -> Option<Bytes> {
+    let deadline = now() + timeout;
+    loop {
+        match controller.forward(frame.clone(), deadline - now()).await {
+            Ok(ForwardOutcome::Response(response)) => return Some(response),
+            Ok(ForwardOutcome::NotController) if now() < deadline => {
+                sleep(controller.retry_delay(NOT_CONTROLLER_RETRY_DELAY)).await;
+            }
+            Ok(ForwardOutcome::NotController) => return None,
+            Err(RpcError::Unreachable { .. }) if now() < deadline => {}
+            Err(error) => {
+                debug!(%error, "failed to forward a request to the controller");
+                return None;
             }
         }
     }

@@ -1,304 +1,365 @@
-//! The metadata of the cluster on its way from the controller to the shards: a long poll, an image, then what changed.
+//! Fetches cluster metadata from the controller and publishes it to the shards and the combiner.
 //!
-//! Path: MetadataStream → the image here → `Image` or `Delta` to every shard, in order, waiting for room.
+//! The listener long-polls with MetadataStream requests. It receives a full image first and events after that, applies
+//! them to its own image, and sends them to every shard in order, waiting for mailbox capacity.
 //!
-//! Invariant: a shard's first image holds this process's registration (R2); the events of one index arrive together; an
-//! event that this binary does not know is never passed over.
+//! Invariants:
+//!
+//! - The first image that a shard receives contains this process's registration (R2).
+//! - The events of one metadata index are published together.
+//! - An event that this binary cannot decode is never skipped. It stops the broker.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use sakia_io::sleep;
+use sakia_io::{Sender, sleep};
 use sakia_log::checkpoint::{FolderIdentity, FolderRole};
 use sakia_metadata::{Event, Image};
-use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex};
 use sakia_protocol::messages::metadata_stream::{MetadataEvent, MetadataStreamRequest, MetadataStreamResponse};
 use tracing::{debug, info, warn};
 
-use super::Broker;
-use super::controllers::Line;
-use crate::cluster::messages::{ClusterUpdate, CombinerUpdate};
+use super::context::ClusterContext;
+use super::controller_client::Channel;
+use super::error::{FatalError, RequestError};
+use super::lifecycle::BrokerLifecycle;
+use super::messages::{ClusterUpdate, CombinerUpdate};
+use super::strays::StrayCleaner;
 
-/// How long the controller may take beyond the wait it was asked for.
-const STREAM_GRACE: Duration = Duration::from_secs(10);
+/// How long the controller may hold a MetadataStream request while there is no new metadata.
+const FETCH_MAX_WAIT: Duration = Duration::from_secs(2);
+const _: () = assert!(FETCH_MAX_WAIT.as_millis() <= sakia_controller::limits::STREAM_WAIT_MAX.as_millis());
 
-/// How long a broker lets its stream of metadata wait for news.
-const STREAM_WAIT: Duration = Duration::from_secs(2);
-const _: () = assert!(STREAM_WAIT.as_millis() <= sakia_controller::limits::STREAM_WAIT_MAX.as_millis());
+/// How much longer than [`FETCH_MAX_WAIT`] a MetadataStream request may take before it times out.
+const FETCH_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
-/// Pause after an answer that brought nothing because of an error.
-const TROUBLE_PAUSE: Duration = Duration::from_millis(100);
+/// The delay after a failed metadata fetch.
+const FETCH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Streams of objects are named by the incarnation, and shards hold epochs of the old one.
-const NEW_INCARNATION: &str = "the controller's folder was replaced by an older copy, so it began a new incarnation of the \
-                               cluster's metadata; this process ends, the next one takes part in it";
-
-pub(super) const TAKEN_OVER: &str = "node.id was taken over by another process";
-
-/// Why the metadata cannot be followed.
-pub(super) enum Trouble {
-    /// Ask again.
-    Later(String),
-    /// Asking again cannot help: the process must end.
-    Final(String),
+/// The reason why a metadata fetch failed. Every variant except `Fatal` is retried.
+#[derive(Debug, thiserror::Error)]
+enum MetadataFetchError {
+    #[error(transparent)]
+    Fatal(#[from] FatalError),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("the response has a stale controller epoch")]
+    StaleControllerEpoch,
+    #[error("the image at index {received} is older than the current one at index {current}")]
+    StaleImage { received: MetadataIndex, current: MetadataIndex },
+    #[error("the response has a negative metadata index")]
+    NegativeIndex,
+    #[error("the metadata indexes in the response are out of order")]
+    IndexOutOfOrder,
 }
 
-/// The events of one index.
-type Entry = (MetadataIndex, Vec<Event>);
+/// The events of one metadata index.
+type MetadataEntry = (MetadataIndex, Vec<Event>);
 
-impl Broker {
-    /// Follows the cluster's metadata, for ever.
-    pub(super) async fn follow_metadata(self: Rc<Self>) {
+/// Keeps the broker's metadata image up to date.
+pub(super) struct MetadataListener {
+    context: Rc<ClusterContext>,
+    lifecycle: Rc<BrokerLifecycle>,
+    strays: Rc<StrayCleaner>,
+    combiner: Option<Sender<CombinerUpdate>>,
+    /// The last metadata index that was sent to the shards.
+    published_index: Arc<AtomicI64>,
+    /// The highest controller epoch in any response so far.
+    controller_epoch: ControllerEpoch,
+    /// Whether the shards have received the current image, so that further changes can be sent as deltas.
+    is_image_published: bool,
+    /// The broker epoch that was last sent to the combiner.
+    combiner_epoch: Option<BrokerEpoch>,
+    /// The active brokers that were last sent to the combiner.
+    combiner_active_brokers: BTreeSet<BrokerId>,
+}
+
+impl MetadataListener {
+    pub(super) fn new(
+        context: Rc<ClusterContext>,
+        lifecycle: Rc<BrokerLifecycle>,
+        strays: Rc<StrayCleaner>,
+        combiner: Option<Sender<CombinerUpdate>>,
+        published_index: Arc<AtomicI64>,
+    ) -> Self {
+        Self {
+            context,
+            lifecycle,
+            strays,
+            combiner,
+            published_index,
+            controller_epoch: ControllerEpoch::ZERO,
+            is_image_published: false,
+            combiner_epoch: None,
+            combiner_active_brokers: BTreeSet::new(),
+        }
+    }
+
+    /// Fetches and publishes metadata until a fatal error occurs or the task is dropped.
+    pub(super) async fn run(mut self) {
         loop {
-            let Some(epoch) = self.registration.get() else {
-                self.registered.wait().await;
-                continue;
+            let epoch = self.lifecycle.wait_until_registered().await;
+            let result = match self.fetch(epoch).await {
+                Ok(response) => self.handle_response(response, epoch).await,
+                Err(error) => Err(error.into()),
             };
-            let trouble = match self.metadata_after(epoch).await {
-                Ok(answer) => self.take_metadata(answer, epoch).await.err(),
-                Err(error) => Some(Trouble::Later(error.to_string())),
-            };
-            match trouble {
-                None => {}
-                Some(Trouble::Later(reason)) => {
-                    debug!(broker = %self.settings.node_id, "no metadata: {reason}");
-                    sleep(TROUBLE_PAUSE).await;
-                }
-                Some(Trouble::Final(reason)) => {
-                    self.fail(&reason);
-                    return;
+            match result {
+                Ok(()) => {}
+                Err(MetadataFetchError::Fatal(error)) => return self.lifecycle.fail(&error),
+                Err(error) => {
+                    debug!(broker = %self.context.broker_id(), %error, "failed to fetch cluster metadata; retrying");
+                    sleep(FETCH_RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    async fn metadata_after(&self, epoch: BrokerEpoch) -> Result<MetadataStreamResponse, RpcError> {
-        self.controllers.call(Line::Stream, &self.stream_request(epoch), 0, STREAM_WAIT + STREAM_GRACE).await
-    }
-
-    fn stream_request(&self, epoch: BrokerEpoch) -> MetadataStreamRequest {
-        let known = (!self.image.borrow().cluster_id.is_empty()).then(|| self.image.borrow().index);
-        MetadataStreamRequest {
-            broker_id: self.settings.node_id.get(),
+    async fn fetch(&self, epoch: BrokerEpoch) -> Result<MetadataStreamResponse, RequestError> {
+        let has_image = !self.context.image.borrow().cluster_id.is_empty();
+        let request = MetadataStreamRequest {
+            broker_id: self.context.broker_id().get(),
             broker_epoch: epoch.get(),
-            from_index: MetadataIndex::to_wire(known),
-            max_wait_ms: i32::try_from(STREAM_WAIT.as_millis()).expect("a few seconds"),
-        }
+            from_index: MetadataIndex::to_wire(has_image.then(|| self.current_index())),
+            max_wait_ms: i32::try_from(FETCH_MAX_WAIT.as_millis()).expect("the maximum wait fits in an i32"),
+        };
+        let timeout = FETCH_MAX_WAIT + FETCH_TIMEOUT_MARGIN;
+        Ok(self.context.controller.call(Channel::Metadata, &request, 0, timeout).await?)
     }
 
-    async fn take_metadata(&self, answer: MetadataStreamResponse, epoch: BrokerEpoch) -> Result<(), Trouble> {
-        match ErrorCode::from_wire(answer.error_code) {
+    fn current_index(&self) -> MetadataIndex {
+        self.context.image.borrow().index
+    }
+
+    async fn handle_response(
+        &mut self,
+        response: MetadataStreamResponse,
+        epoch: BrokerEpoch,
+    ) -> Result<(), MetadataFetchError> {
+        match ErrorCode::from_wire(response.error_code) {
             ErrorCode::None => {}
             ErrorCode::OffsetOutOfRange => {
-                // The next process tells the controller.
-                let index = self.image.borrow().index;
-                self.see(index).await?;
-                return Err(Trouble::Final("the controller has lost metadata that this broker has seen".to_owned()));
+                // The next process reports the checkpointed index when it registers, which reveals the loss.
+                self.strays.advance_checkpoint(self.current_index()).await?;
+                return Err(FatalError::ControllerLostMetadata.into());
             }
-            code => return Err(Trouble::Later(code.name().to_owned())),
+            code => return Err(RequestError::Rejected(code).into()),
         }
-        let controller_epoch = ControllerEpoch::from_wire(answer.controller_epoch).unwrap_or(ControllerEpoch::ZERO);
-        if controller_epoch < self.controller_epoch.get() {
-            return Err(Trouble::Later("an answer of an earlier controller".to_owned()));
+        let controller_epoch = ControllerEpoch::from_wire(response.controller_epoch).unwrap_or(ControllerEpoch::ZERO);
+        if controller_epoch < self.controller_epoch {
+            return Err(MetadataFetchError::StaleControllerEpoch);
         }
-        self.controller_epoch.set(controller_epoch);
-        if let Some(bytes) = &answer.image {
-            let image = Image::decode(bytes).map_err(|error| unreadable(&error))?;
+        self.controller_epoch = controller_epoch;
+        if let Some(bytes) = &response.image {
+            let image = Image::decode(bytes).map_err(FatalError::UndecodableMetadata)?;
             self.replace_image(image, epoch).await?;
         }
-        let commit = MetadataIndex::from_wire(answer.commit_index)
-            .ok_or_else(|| Trouble::Later("a negative commit index".to_owned()))?;
-        let mut entries = group(&answer.events)?;
-        // Entries that changed nothing move the index too: the controller waits for it.
-        if entries.back().is_none_or(|(last, _)| *last < commit) {
-            entries.push_back((commit, Vec::new()));
+        let commit_index = MetadataIndex::from_wire(response.commit_index).ok_or(MetadataFetchError::NegativeIndex)?;
+        let mut entries = decode_entries(&response.events)?;
+        // Entries without events must advance the index too, because the controller waits for brokers to reach it.
+        if entries.back().is_none_or(|(last, _)| *last < commit_index) {
+            entries.push_back((commit_index, Vec::new()));
         }
         for (index, events) in entries {
-            if self.delivered.get() && events.iter().any(|event| self.must_be_seen(event)) {
-                // Once for all entries of the answer.
-                self.see(commit).await?;
+            if self.is_image_published && events.iter().any(|event| self.requires_checkpoint(event)) {
+                // Checkpointing the commit index covers the remaining entries of the response as well.
+                self.strays.advance_checkpoint(commit_index).await?;
             }
-            self.apply(index, events, epoch).await?;
+            self.apply_entry(index, events, epoch).await?;
         }
-        self.tell_combiner(epoch).await;
+        self.update_combiner(epoch).await;
         Ok(())
     }
 
-    /// Whether the folder must know of this before a shard does: it may get a folder, or bytes in a new leader epoch.
-    fn must_be_seen(&self, event: &Event) -> bool {
+    /// Returns whether the metadata checkpoint must cover `event` before a shard sees it (R22). This applies if the
+    /// event can make a shard create a partition directory or append in a new leader epoch.
+    fn requires_checkpoint(&self, event: &Event) -> bool {
         match event {
             Event::TopicCreated(_) | Event::PartitionsAdded(_) => true,
             Event::PartitionChanged(changed) => {
-                let image = self.image.borrow();
-                let known = image.partition(&changed.key).map(|known| known.leader_epoch);
-                changed.partition.leader == Some(self.settings.node_id) && known < Some(changed.partition.leader_epoch)
+                let image = self.context.image.borrow();
+                let current_epoch = image.partition(&changed.key).map(|partition| partition.leader_epoch);
+                changed.partition.leader == Some(self.context.broker_id())
+                    && current_epoch < Some(changed.partition.leader_epoch)
             }
             _ => false,
         }
     }
 
-    async fn replace_image(&self, image: Image, epoch: BrokerEpoch) -> Result<(), Trouble> {
-        let (index, known) = (image.index, self.image.borrow().index);
-        if index < known {
-            return Err(Trouble::Later(format!("an image at {index}, but {known} was seen")));
+    async fn replace_image(&mut self, image: Image, epoch: BrokerEpoch) -> Result<(), MetadataFetchError> {
+        let (received, current) = (image.index, self.current_index());
+        if received < current {
+            return Err(MetadataFetchError::StaleImage { received, current });
         }
-        self.check_cluster(&image).await?;
-        self.check_own(&image, epoch)?;
-        *self.image.borrow_mut() = image;
-        self.delivered.set(false);
-        self.deliver_image(epoch).await
+        self.check_cluster_identity(&image).await?;
+        self.check_not_taken_over(&image, epoch)?;
+        *self.context.image.borrow_mut() = image;
+        self.is_image_published = false;
+        Ok(self.publish_image(epoch).await?)
     }
 
-    /// One cluster for the whole life of a process and of its data folder.
-    async fn check_cluster(&self, image: &Image) -> Result<(), Trouble> {
-        let changed = {
-            let seen = self.image.borrow();
-            !seen.cluster_id.is_empty() && seen.incarnation != image.incarnation
+    /// Checks that `image` has the cluster ID of the log directory and the cluster incarnation of all earlier images. A
+    /// new log directory adopts the image's cluster ID.
+    async fn check_cluster_identity(&self, image: &Image) -> Result<(), FatalError> {
+        let context = &self.context;
+        let has_incarnation_changed = {
+            let current = context.image.borrow();
+            !current.cluster_id.is_empty() && current.incarnation != image.incarnation
         };
-        let known = self.cluster_id.borrow().clone();
-        if changed && known.as_ref() == Some(&image.cluster_id) {
-            return Err(Trouble::Final(NEW_INCARNATION.to_owned()));
+        let cluster_id = context.cluster_id.borrow().clone();
+        if has_incarnation_changed && cluster_id.as_ref() == Some(&image.cluster_id) {
+            return Err(FatalError::ClusterIncarnationChanged);
         }
-        if changed || known.as_ref().is_some_and(|known| *known != image.cluster_id) {
-            return Err(Trouble::Final("the controller belongs to another cluster than this broker".to_owned()));
+        if has_incarnation_changed || cluster_id.as_ref().is_some_and(|id| *id != image.cluster_id) {
+            return Err(FatalError::InconsistentClusterId);
         }
-        if known.is_none() {
-            let cluster = image.cluster_id.clone();
-            let (node, role) = (self.settings.node_id, FolderRole::Broker);
-            let identity = FolderIdentity { node, role, cluster, directory: self.directory };
-            // Before a shard writes the first byte: whose folder this is must be known whenever it holds something.
-            identity.write(&self.folder).await.map_err(|error| {
-                Trouble::Final(format!("meta.properties cannot be written in {}: {error}", self.folder.display()))
-            })?;
-            *self.cluster_id.borrow_mut() = Some(image.cluster_id.clone());
+        if cluster_id.is_none() {
+            let properties = FolderIdentity {
+                node: context.broker_id(),
+                role: FolderRole::Broker,
+                cluster: image.cluster_id.clone(),
+                directory: context.directory_id,
+            };
+            // This precedes the first write by a shard, so that a log directory with data always names its owner.
+            let result = properties.write(&context.log_dir).await;
+            result.map_err(|source| FatalError::WriteMetaProperties { log_dir: context.log_dir.clone(), source })?;
+            *context.cluster_id.borrow_mut() = Some(image.cluster_id.clone());
         }
         Ok(())
     }
 
-    /// Another process with this id was registered later: what it is told to lead is not ours.
-    fn check_own(&self, image: &Image, epoch: BrokerEpoch) -> Result<(), Trouble> {
-        let own = image.brokers.get(&self.settings.node_id);
-        match own.filter(|own| own.incarnation != self.incarnation.get() && own.epoch > epoch) {
-            Some(_) => Err(Trouble::Final(TAKEN_OVER.to_owned())),
-            None => Ok(()),
+    /// Checks that no other process has registered with this broker's ID since `epoch`. The leaderships in the image
+    /// would belong to that process.
+    fn check_not_taken_over(&self, image: &Image, epoch: BrokerEpoch) -> Result<(), FatalError> {
+        let incarnation = self.context.registration.get().incarnation();
+        match image.brokers.get(&self.context.broker_id()) {
+            Some(broker) if broker.incarnation != incarnation && broker.epoch > epoch => {
+                Err(FatalError::NodeIdTakenOver)
+            }
+            _ => Ok(()),
         }
     }
 
-    /// Whether another process got this broker's id while this one was away. What that one was to lead comes next, and shards would take
-    /// it for theirs, also where this process has the id again by now. Rule: R2.
-    fn registers_another(&self, event: &Event) -> bool {
+    /// Returns whether `event` registers another process with this broker's ID. The events that follow assign
+    /// leaderships to that process. The shards would mistake them for their own, even if this process has since
+    /// regained the ID (R2).
+    fn registers_other_process(&self, event: &Event) -> bool {
         let Event::BrokerRegistered(event) = event else { return false };
-        event.broker == self.settings.node_id
-            && event.registration.incarnation != self.incarnation.get()
-            && self.left_epoch.get() != Some(event.registration.epoch)
+        let own = self.context.registration.get();
+        event.broker == self.context.broker_id()
+            && event.registration.incarnation != own.incarnation()
+            && own.last_retired_epoch() != Some(event.registration.epoch)
     }
 
-    async fn apply(&self, index: MetadataIndex, events: Vec<Event>, epoch: BrokerEpoch) -> Result<(), Trouble> {
-        if index <= self.image.borrow().index {
+    fn starts_new_incarnation(&self, event: &Event) -> bool {
+        let Event::ControllerActivated(event) = event else { return false };
+        event.incarnation != self.context.image.borrow().incarnation
+    }
+
+    async fn apply_entry(
+        &mut self,
+        index: MetadataIndex,
+        events: Vec<Event>,
+        epoch: BrokerEpoch,
+    ) -> Result<(), FatalError> {
+        if index <= self.current_index() {
             return Ok(());
         }
-        let begins_anew = |event: &Event| matches!(event, Event::ControllerActivated(begun) if begun.incarnation != self.image.borrow().incarnation);
-        if self.delivered.get() && events.iter().any(begins_anew) {
-            return Err(Trouble::Final(NEW_INCARNATION.to_owned()));
+        if self.is_image_published && events.iter().any(|event| self.starts_new_incarnation(event)) {
+            return Err(FatalError::ClusterIncarnationChanged);
         }
-        if self.delivered.get() && events.iter().any(|event| self.registers_another(event)) {
-            return Err(Trouble::Final(TAKEN_OVER.to_owned()));
+        if self.is_image_published && events.iter().any(|event| self.registers_other_process(event)) {
+            return Err(FatalError::NodeIdTakenOver);
         }
         {
-            let mut image = self.image.borrow_mut();
+            let mut image = self.context.image.borrow_mut();
             for event in &events {
                 image.apply(index, event);
             }
             image.advance(index);
         }
-        self.check_own(&self.image.borrow(), epoch)?;
-        if !self.delivered.get() {
-            return self.deliver_image(epoch).await;
+        self.check_not_taken_over(&self.context.image.borrow(), epoch)?;
+        if !self.is_image_published {
+            return self.publish_image(epoch).await;
         }
         let events: Arc<[Event]> = events.into();
-        for shard in self.shards.iter() {
-            // A shard that is gone has ended with its process.
+        for shard in self.context.shards.iter() {
+            // A shard closes its mailbox only when the process is exiting.
             let _ = shard.send(ClusterUpdate::Delta { index, events: events.clone() }).await;
         }
-        self.metadata_index.store(index.get(), Ordering::Release);
+        self.published_index.store(index.get(), Ordering::Release);
         Ok(())
     }
 
-    /// Hands the image to every shard, if it holds this process's registration. Rule: R2.
-    async fn deliver_image(&self, epoch: BrokerEpoch) -> Result<(), Trouble> {
-        let index = self.image.borrow().index;
+    /// Sends the image to every shard, unless it is older than this process's registration (R2). A broker epoch is the
+    /// metadata index of its registration.
+    async fn publish_image(&mut self, epoch: BrokerEpoch) -> Result<(), FatalError> {
+        let index = self.current_index();
         if index.get() < epoch.get() {
             return Ok(());
         }
-        let image = Arc::new(self.image.borrow().clone());
-        self.check_tier(&image)?;
-        self.judge_folders(&image).await?;
-        info!(broker = %self.settings.node_id, %index, topics = image.topics().len(), "metadata image");
-        for shard in self.shards.iter() {
+        let image = Arc::new(self.context.image.borrow().clone());
+        self.check_tiered_storage_enabled(&image)?;
+        self.strays.on_image(&image).await?;
+        info!(broker = %self.context.broker_id(), %index, topics = image.topics().len(), "loaded metadata image");
+        for shard in self.context.shards.iter() {
             let _ = shard.send(ClusterUpdate::Image { index, image: image.clone() }).await;
         }
-        self.delivered.set(true);
-        self.metadata_index.store(index.get(), Ordering::Release);
+        self.is_image_published = true;
+        self.published_index.store(index.get(), Ordering::Release);
         Ok(())
     }
 
-    /// A part of a tiered topic's log is in the slow store: no broker begins without it. Of topics that become tiered later it refuses the
-    /// partitions.
-    fn check_tier(&self, image: &Image) -> Result<(), Trouble> {
-        let begins = self.seen.get().is_none();
-        let tiered = image.topics().find(|topic| topic.is_tiered());
-        match tiered.filter(|_| begins && !self.settings.tier.enabled) {
-            Some(topic) => Err(Trouble::Final(format!(
-                "remote.log.storage.system.enable=false, and topic {} is tiered: set it to true, and remote.log.storage.url, or first delete \
-                 all topics with remote.storage.enable=true",
-                topic.name
-            ))),
+    /// Prevents a broker without tiered storage from starting in a cluster that has tiered topics, because it could not
+    /// read their whole logs. If a topic becomes tiered later, the broker keeps running without its partitions.
+    fn check_tiered_storage_enabled(&self, image: &Image) -> Result<(), FatalError> {
+        let is_first_image = self.strays.checkpoint().is_none();
+        let tiered_topic = image.topics().find(|topic| topic.is_tiered());
+        match tiered_topic.filter(|_| is_first_image && !self.context.config.tier.enabled) {
+            Some(topic) => Err(FatalError::TieredStorageDisabled { topic: topic.name.to_string() }),
             None => Ok(()),
         }
     }
 
-    /// Once per registration, when the metadata shows it: objects are named by it. And which brokers are active, when that changes.
-    async fn tell_combiner(&self, epoch: BrokerEpoch) {
+    /// Sends the combiner the broker epoch, once the metadata contains it, and any change to the active brokers.
+    async fn update_combiner(&mut self, epoch: BrokerEpoch) {
         let Some(combiner) = &self.combiner else { return };
-        if !self.delivered.get() || self.image.borrow().index.get() < epoch.get() {
+        if !self.is_image_published || self.current_index().get() < epoch.get() {
             return;
         }
-        let incarnation = self.image.borrow().incarnation;
-        let active: BTreeSet<BrokerId> = self.image.borrow().active_brokers().collect();
-        let (known_epoch, known_active) = self.combiner_knows.replace((Some(epoch), active.clone()));
-        let remembered = self.seen.get().filter(|seen| seen.is_lost).map(|seen| seen.incarnation);
-        let registered = CombinerUpdate::Registered { broker_epoch: epoch, incarnation, remembered };
-        let news = (known_epoch != Some(epoch)).then_some(registered).into_iter();
-        for message in news.chain((known_active != active).then_some(CombinerUpdate::Active(active))) {
-            if combiner.send(message).await.is_err() {
-                warn!(broker = %self.settings.node_id, "the combiner is gone");
+        let incarnation = self.context.image.borrow().incarnation;
+        let active: BTreeSet<BrokerId> = self.context.image.borrow().active_brokers().collect();
+        let has_epoch_changed = self.combiner_epoch.replace(epoch) != Some(epoch);
+        let have_brokers_changed = std::mem::replace(&mut self.combiner_active_brokers, active.clone()) != active;
+        let lost_checkpoint = self.strays.checkpoint().filter(|checkpoint| checkpoint.is_lost);
+        let registered = CombinerUpdate::Registered {
+            broker_epoch: epoch,
+            incarnation,
+            remembered: lost_checkpoint.map(|checkpoint| checkpoint.incarnation),
+        };
+        let updates =
+            [has_epoch_changed.then_some(registered), have_brokers_changed.then_some(CombinerUpdate::Active(active))];
+        for update in updates.into_iter().flatten() {
+            if combiner.send(update).await.is_err() {
+                warn!(broker = %self.context.broker_id(), "failed to send a cluster update because the combiner has stopped");
             }
         }
     }
 }
 
-fn unreadable(error: &sakia_metadata::WireError) -> Trouble {
-    Trouble::Final(format!("metadata that this broker cannot read, the controller may be newer: {error}"))
-}
-
-/// Events by index, in growing order.
-fn group(events: &[MetadataEvent]) -> Result<VecDeque<Entry>, Trouble> {
-    let mut entries: VecDeque<Entry> = VecDeque::new();
+/// Decodes events and groups them by metadata index, in ascending order.
+fn decode_entries(events: &[MetadataEvent]) -> Result<VecDeque<MetadataEntry>, MetadataFetchError> {
+    let mut entries: VecDeque<MetadataEntry> = VecDeque::new();
     for event in events {
-        let index = MetadataIndex::from_wire(event.index);
-        let index = index.ok_or_else(|| Trouble::Later("a negative metadata index".to_owned()))?;
+        let index = MetadataIndex::from_wire(event.index).ok_or(MetadataFetchError::NegativeIndex)?;
         let (kind, version) = (event.kind.cast_unsigned(), event.version.cast_unsigned());
-        let body = Event::decode_body(kind, version, &event.body).map_err(|error| unreadable(&error))?;
+        let body = Event::decode_body(kind, version, &event.body).map_err(FatalError::UndecodableMetadata)?;
         match entries.back_mut() {
             Some((last, events)) if *last == index => events.push(body),
-            Some((last, _)) if *last > index => {
-                return Err(Trouble::Later("metadata indexes do not grow".to_owned()));
-            }
+            Some((last, _)) if *last > index => return Err(MetadataFetchError::IndexOutOfOrder),
             _ => entries.push_back((index, vec![body])),
         }
     }
@@ -313,7 +374,7 @@ mod tests {
 
     use super::*;
 
-    fn wire(index: i64) -> MetadataEvent {
+    fn encoded_event(index: i64) -> MetadataEvent {
         let event = MetadataPartitionAssigned { broker: BrokerId::new(1), partition: PartitionIndex::new(0) };
         let event = Event::from(event);
         let mut body = Vec::new();
@@ -323,16 +384,21 @@ mod tests {
     }
 
     #[test]
-    fn events_of_one_index_stay_together() {
-        let Ok(entries) = group(&[wire(4), wire(4), wire(7)]) else { panic!("well-formed") };
+    fn events_are_grouped_by_metadata_index() {
+        let Ok(entries) = decode_entries(&[encoded_event(4), encoded_event(4), encoded_event(7)]) else {
+            panic!("the events are valid")
+        };
         let counts: Vec<(i64, usize)> = entries.iter().map(|(index, events)| (index.get(), events.len())).collect();
         assert_eq!(counts, [(4, 2), (7, 1)]);
     }
 
     #[test]
-    fn an_event_of_a_newer_controller_ends_the_process_and_a_disordered_one_does_not() {
-        let newer = MetadataEvent { kind: 900, ..wire(4) };
-        assert!(matches!(group(&[newer]), Err(Trouble::Final(_))));
-        assert!(matches!(group(&[wire(4), wire(3)]), Err(Trouble::Later(_))));
+    fn unknown_event_is_fatal_but_out_of_order_index_is_retriable() {
+        let unknown = MetadataEvent { kind: 900, ..encoded_event(4) };
+        assert!(matches!(decode_entries(&[unknown]), Err(MetadataFetchError::Fatal(_))));
+        assert!(matches!(
+            decode_entries(&[encoded_event(4), encoded_event(3)]),
+            Err(MetadataFetchError::IndexOutOfOrder)
+        ));
     }
 }

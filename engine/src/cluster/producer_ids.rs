@@ -1,72 +1,96 @@
-//! Fresh producer ids, out of blocks that the controller gives to this broker registration.
+//! Generates producer IDs from blocks that the controller allocates to this broker.
 //!
-//! Invariant: an id is given once: a block belongs to one process, and is forgotten with it.
+//! No ID is issued twice: a block belongs to one process and is never persisted.
 
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Receiver, Reply, TrySendError};
+use sakia_io::{Receiver, Reply, Sender, TrySendError, mailbox};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::allocate_producer_ids::AllocateProducerIdsRequest;
 use tracing::debug;
 
-use super::Broker;
-use super::controllers::Line;
+use super::context::ClusterContext;
+use super::controller_client::Channel;
 
-/// How long a question for a producer id may take.
-const PRODUCER_ID_MAX: Duration = Duration::from_secs(5);
+/// The timeout of one AllocateProducerIds request.
+const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Who wants a producer id.
-pub(super) type Question = Reply<Result<i64, ErrorCode>>;
+/// The maximum number of requests that wait for a block. Further requests fail with COORDINATOR_LOAD_IN_PROGRESS.
+const PENDING_REQUESTS_MAX: usize = 1024;
 
-impl Broker {
-    pub(super) fn ask_producer_id(&self, reply: Question) {
-        if let Err(TrySendError::Full(reply) | TrySendError::Closed(reply)) = self.producer_ids.try_send(reply) {
-            let _ = reply.send(Err(ErrorCode::CoordinatorLoadInProgress));
-        }
+type ProducerIdSender = Reply<Result<i64, ErrorCode>>;
+
+/// Queues requests for producer IDs.
+pub(super) struct ProducerIdManager {
+    requests: Sender<ProducerIdSender>,
+}
+
+impl ProducerIdManager {
+    /// Returns the manager and the allocator that serves its requests. The caller must run the allocator.
+    pub(super) fn new(context: Rc<ClusterContext>) -> (Self, ProducerIdAllocator) {
+        let (sender, receiver) = mailbox(PENDING_REQUESTS_MAX);
+        (Self { requests: sender }, ProducerIdAllocator { context, requests: receiver, block: 0..0 })
     }
 
-    /// Answers questions in order. When no block can be had, everybody who waits is sent away, so that nobody waits for
-    /// the attempts of all before him.
-    pub(super) async fn give_producer_ids(self: Rc<Self>, mut questions: Receiver<Question>) {
-        let mut block: Range<i64> = 0..0;
-        while let Some(reply) = questions.recv().await {
-            if block.is_empty() {
-                match self.next_block().await {
-                    Some(next) => block = next,
-                    None => {
-                        let refuse = |reply: Question| reply.send(Err(ErrorCode::CoordinatorLoadInProgress));
-                        let _ = refuse(reply);
-                        while let Some(waiting) = questions.try_recv() {
-                            let _ = refuse(waiting);
-                        }
-                        continue;
+    /// Sends an unused producer ID to `reply`, or COORDINATOR_LOAD_IN_PROGRESS if none is available.
+    pub(super) fn generate(&self, reply: ProducerIdSender) {
+        if let Err(TrySendError::Full(reply) | TrySendError::Closed(reply)) = self.requests.try_send(reply) {
+            reject(reply);
+        }
+    }
+}
+
+/// Serves the queued requests in order, and fetches a new block when the current one is exhausted.
+pub(super) struct ProducerIdAllocator {
+    context: Rc<ClusterContext>,
+    requests: Receiver<ProducerIdSender>,
+    /// The unused IDs of the current block.
+    block: Range<i64>,
+}
+
+impl ProducerIdAllocator {
+    /// Serves requests until the manager or the task is dropped.
+    pub(super) async fn run(mut self) {
+        while let Some(reply) = self.requests.recv().await {
+            if self.block.is_empty() {
+                let Some(block) = self.allocate_block().await else {
+                    // Fail all queued requests, so that none of them waits for one timeout per request ahead of it.
+                    reject(reply);
+                    while let Some(queued) = self.requests.try_recv() {
+                        reject(queued);
                     }
-                }
+                    continue;
+                };
+                self.block = block;
             }
-            let id = block.next().expect("a block is taken only when it has ids");
-            // An id that nobody takes any more is lost; there are 2^63 of them.
+            let id = self.block.next().expect("the block is not empty");
+            // If the client has disconnected, the ID is simply never used.
             let _ = reply.send(Ok(id));
         }
     }
 
-    async fn next_block(&self) -> Option<Range<i64>> {
-        let broker_epoch = self.registration.get()?.get();
-        let request = AllocateProducerIdsRequest { broker_id: self.settings.node_id.get(), broker_epoch };
-        match self.controllers.call(Line::Internal, &request, 0, PRODUCER_ID_MAX).await {
-            Ok(answer) if answer.error_code == ErrorCode::None.code() => {
-                let end = answer.producer_id_start.checked_add(i64::from(answer.producer_id_len));
-                end.map(|end| answer.producer_id_start..end).filter(|block| block.start >= 0 && !block.is_empty())
+    async fn allocate_block(&self) -> Option<Range<i64>> {
+        let broker_epoch = self.context.broker_epoch()?.get();
+        let request = AllocateProducerIdsRequest { broker_id: self.context.broker_id().get(), broker_epoch };
+        match self.context.controller.call(Channel::Internal, &request, 0, ALLOCATE_TIMEOUT).await {
+            Ok(response) if response.error_code == ErrorCode::None.code() => {
+                let end = response.producer_id_start.checked_add(i64::from(response.producer_id_len));
+                end.map(|end| response.producer_id_start..end).filter(|block| block.start >= 0 && !block.is_empty())
             }
-            Ok(answer) => {
-                debug!(code = answer.error_code, "no block of producer ids");
+            Ok(response) => {
+                debug!(code = response.error_code, "the controller rejected a request for a block of producer IDs");
                 None
             }
             Err(error) => {
-                debug!(%error, "no block of producer ids");
+                debug!(%error, "failed to allocate a block of producer IDs");
                 None
             }
         }
     }
+}
+
+fn reject(reply: ProducerIdSender) {
+    let _ = reply.send(Err(ErrorCode::CoordinatorLoadInProgress));
 }

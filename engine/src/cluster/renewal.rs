@@ -1,149 +1,130 @@
-//! A new registration of a process that goes on: the object stream of the present one is over, and object names hold the broker
-//! epoch (R13); or a log turned out to lack what the controller believes it to hold (R3).
+//! Obtains a new broker epoch without restarting the process.
 //!
-//! Path: the combiner's `StreamOver`, a shard's `LogLost` → followers get everything, so that acks=1 loses nothing → heartbeats ask for leave, as
-//! before a stop → the session ends → `session` registers a new incarnation → the combiner begins its stream.
+//! The broker needs a new epoch in two cases:
 //!
-//! Invariant: the registration that is given up was left cleanly, and the process with all it has appended goes on; so the
-//! next one names it as stopped cleanly (R3), except after a loss: then it claims nothing, and shards repair their logs only
-//! once it was taken. A process that ends before finds its logs as they were, and the loss again.
+//! - Its sequenced WAL stream has been fenced. Object keys contain the broker epoch, so a new stream needs a new one
+//!   (R13).
+//! - A log is missing data that the controller believes it has (R3).
+//!
+//! A renewal works like a controlled shutdown. The shards stop accepting produce requests until their followers have
+//! caught up, heartbeats request a shutdown, and the controller moves leadership away. The broker then registers with a
+//! new incarnation ID, and the combiner starts a new stream.
+//!
+//! The process keeps everything that it appended, so the new registration reports the retired epoch as cleanly shut down
+//! (R3). After a log loss it reports an unclean restart instead, and the shards repair their logs only after the
+//! controller has accepted it. If the process exits before that, the next process detects the same loss.
 
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sakia_io::{Moment, Sender, now, oneshot, random_bytes, sleep, timeout};
-use sakia_protocol::ids::{BrokerEpoch, Uuid};
+use sakia_io::{Backoff, Moment, Sender, now, oneshot, sleep, timeout};
+use sakia_protocol::ids::BrokerEpoch;
 use tracing::{info, warn};
 
-use super::Broker;
-use crate::cluster::messages::ClusterUpdate;
-use crate::cluster::session::SHUTDOWN_MAX;
+use super::context::ClusterContext;
+use super::lifecycle::{BrokerLifecycle, SHUTDOWN_MAX};
+use super::messages::ClusterUpdate;
 
-/// Longest such pause; after as long without one the next comes at once. Meanwhile followers get record bytes.
-const RENEWAL_PAUSE_MAX: Duration = Duration::from_mins(10);
+/// The minimum interval between two renewals (R13). It doubles with each further renewal.
+const RENEWAL_BACKOFF_MIN: Duration = Duration::from_secs(10);
 
-/// Shortest pause between two registrations that one process gives up by itself (R13). It doubles with each further one.
-const RENEWAL_PAUSE_MIN: Duration = Duration::from_secs(10);
+/// The upper limit of the renewal backoff. The backoff is reset after this long without a renewal.
+const RENEWAL_BACKOFF_MAX: Duration = Duration::from_mins(10);
 
-/// How long a stopping broker waits until its followers have everything: longer than `remote.wal.fallback.after.ms` usually
-/// is. After it the broker stops all the same; what only it stored (acks=1) is then lost to the next leader.
-const HAND_OVER_LIMIT: Duration = Duration::from_secs(2);
+/// How long the broker waits for its followers to catch up before it releases leadership. This is longer than typical
+/// values of `remote.wal.fallback.after.ms`. After the timeout, records produced with `acks=1` that only this broker
+/// has are lost to the next leader.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a process may register anew: every time all it leads moves away and comes back.
-#[derive(Default)]
-struct Pace {
-    last: Option<Moment>,
-    pause: Duration,
+/// Limits the rate of renewals, because each one moves all of the broker's leaderships away and back.
+struct RenewalThrottle {
+    backoff: Backoff,
+    /// When the last renewal started, and how long after that the next one may start.
+    last_renewal: Option<(Moment, Duration)>,
 }
 
-impl Pace {
-    /// How long the next one has to wait.
-    fn wait(&self, now: Moment) -> Duration {
-        let from = self.last.map(|last| (last + self.pause).as_duration());
-        from.map_or(Duration::ZERO, |from| from.saturating_sub(now.as_duration()))
+impl RenewalThrottle {
+    fn new() -> Self {
+        Self { backoff: Backoff::new(RENEWAL_BACKOFF_MIN, RENEWAL_BACKOFF_MAX), last_renewal: None }
     }
 
-    /// One begins. The next pause is twice as long, or the shortest again after a long time without any.
-    fn begins(&mut self, now: Moment) {
-        let quiet = self.last.is_none_or(|last| now - last >= RENEWAL_PAUSE_MAX);
-        self.pause = if quiet { RENEWAL_PAUSE_MIN } else { (self.pause * 2).min(RENEWAL_PAUSE_MAX) };
-        self.last = Some(now);
-    }
-}
-
-impl Broker {
-    /// This registration is to be given up: its stream is over.
-    pub(super) fn give_up(&self, epoch: BrokerEpoch) {
-        self.over.set(Some(epoch));
-        self.renewal.wake();
+    /// Returns how long the next renewal has to wait.
+    fn remaining_delay(&self, now: Moment) -> Duration {
+        let earliest = self.last_renewal.map(|(started_at, delay)| (started_at + delay).as_duration());
+        earliest.map_or(Duration::ZERO, |earliest| earliest.saturating_sub(now.as_duration()))
     }
 
-    /// Rule: R3. This registration was taken for a clean return, and a log is not what it was.
-    pub(super) fn log_lost(&self, epoch: BrokerEpoch) {
-        let is_known = self.unclean_from.load(Ordering::Acquire) <= epoch.get() || self.in_doubt.get();
-        // Whoever tells of another registration will tell again of this one.
-        if !is_known && self.registration.get() == Some(epoch) {
-            self.in_doubt.set(true);
-            self.give_up(epoch);
+    fn record_renewal(&mut self, now: Moment) {
+        if self.last_renewal.is_some_and(|(started_at, _)| now - started_at >= RENEWAL_BACKOFF_MAX) {
+            self.backoff.reset();
         }
+        self.last_renewal = Some((now, self.backoff.next_delay()));
+    }
+}
+
+/// Retires the current broker epoch whenever a renewal is requested.
+pub(super) struct RegistrationRenewer {
+    context: Rc<ClusterContext>,
+    lifecycle: Rc<BrokerLifecycle>,
+    throttle: RenewalThrottle,
+}
+
+impl RegistrationRenewer {
+    pub(super) fn new(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecycle>) -> Self {
+        Self { context, lifecycle, throttle: RenewalThrottle::new() }
     }
 
-    /// A registration was taken that claimed nothing.
-    pub(super) fn doubt_is_told(&self, epoch: BrokerEpoch) {
-        self.unclean_from.store(epoch.get(), Ordering::Release);
-        self.in_doubt.set(false);
-    }
-
-    /// Whether this registration is being given up.
-    pub(super) fn is_leaving(&self, epoch: BrokerEpoch) -> bool {
-        self.leaving.get() == Some(epoch)
-    }
-
-    /// The controller let this registration go: the next one is of a new incarnation, else it would get the same epoch.
-    pub(super) fn gave_up(&self, epoch: BrokerEpoch) {
-        info!(broker = %self.settings.node_id, %epoch, "this registration is given up, the broker registers anew");
-        self.left_epoch.set(Some(epoch));
-        self.incarnation.set(Uuid::from_bytes(random_bytes()));
-        self.registration.set(None);
-        self.left.wake();
-    }
-
-    /// Registers anew whenever the present registration is to be given up, for ever.
-    pub(super) async fn renew_registrations(self: Rc<Self>) {
-        let mut pace = Pace::default();
+    /// Handles renewal requests until the task is dropped.
+    pub(super) async fn run(mut self) {
+        let broker = self.context.broker_id();
         loop {
-            self.renewal.wait().await;
-            let pause = pace.wait(now());
-            if !pause.is_zero() {
-                let seconds = pause.as_secs();
-                warn!(broker = %self.settings.node_id, seconds, "a pause before the broker registers anew; followers get record bytes meanwhile");
-                sleep(pause).await;
+            self.lifecycle.wait_for_renewal_request().await;
+            let delay = self.throttle.remaining_delay(now());
+            if !delay.is_zero() {
+                warn!(%broker, ?delay, "delaying the renewal of the broker epoch; followers use direct replication until then");
+                sleep(delay).await;
             }
-            // A registration that was lost meanwhile and came back with its epoch wakes this task again.
-            let over = self.over.get().filter(|over| self.registration.get() == Some(*over));
-            if let Some(epoch) = over.filter(|_| !self.stopping.get()) {
-                pace.begins(now());
-                self.leave(epoch).await;
+            // If the registration is lost at this point and later regains its epoch, the lifecycle repeats the request.
+            let epoch = self.context.registration.get().epoch_to_renew();
+            if let Some(epoch) = epoch.filter(|_| !self.lifecycle.is_stopping()) {
+                self.throttle.record_renewal(now());
+                self.retire(epoch).await;
             }
         }
     }
 
-    async fn leave(&self, epoch: BrokerEpoch) {
-        hand_over(&self.shards).await;
-        self.leaving.set(Some(epoch));
-        self.session_wake.wake();
-        let gone = async {
-            while self.registration.get() == Some(epoch) {
-                self.left.wait().await;
-            }
-        };
-        if timeout(SHUTDOWN_MAX, gone).await.is_err() {
-            warn!(broker = %self.settings.node_id, "the controller has not let this registration go yet");
+    async fn retire(&self, epoch: BrokerEpoch) {
+        let broker = self.context.broker_id();
+        info!(%broker, %epoch, "moving partition leadership away to obtain a new broker epoch");
+        hand_over(&self.context.shards).await;
+        self.lifecycle.begin_retiring(epoch);
+        if timeout(SHUTDOWN_MAX, self.lifecycle.wait_until_retired(epoch)).await.is_err() {
+            warn!(%broker, %epoch, "the controller has not retired the broker epoch yet; resuming produce requests");
         }
-        // What is still led here is served, however long the controller takes.
-        for shard in self.shards.iter() {
+        // Partitions that are still led here must accept records, however long the controller takes.
+        for shard in self.context.shards.iter() {
             let _ = shard.send(ClusterUpdate::Resume).await;
         }
     }
 }
 
-/// Nothing more is appended, and followers get everything that was: whoever leads next has what acks=1 acknowledged.
+/// Stops all shards from accepting produce requests and waits up to two seconds for their followers to catch up, so that
+/// the next leaders have the records that were produced with `acks=1`.
 pub async fn hand_over(shards: &[Sender<ClusterUpdate>]) {
-    let mut answers = Vec::new();
-    let asked = timeout(HAND_OVER_LIMIT, async {
+    let mut receivers = Vec::new();
+    let drained = timeout(DRAIN_TIMEOUT, async {
         for shard in shards {
-            let (reply, answer) = oneshot();
+            let (reply, receiver) = oneshot();
             if shard.send(ClusterUpdate::HandOver { reply }).await.is_ok() {
-                answers.push(answer);
+                receivers.push(receiver);
             }
         }
-        for answer in answers {
-            let _ = answer.await;
+        for receiver in receivers {
+            let _ = receiver.await;
         }
     });
-    if asked.await.is_err() {
-        warn!("followers did not get everything in time; records that only this broker acknowledged may be lost");
+    if drained.await.is_err() {
+        warn!(timeout = ?DRAIN_TIMEOUT, "followers did not catch up before the leadership transfer; records produced with acks=1 may be lost");
     }
 }
 
@@ -152,17 +133,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn renewals_come_at_once_then_ever_rarer_and_at_once_again_after_a_quiet_time() {
+    fn renewal_backoff_doubles_and_resets_after_an_idle_period() {
         let at = |seconds: u64| Moment::from_duration(Duration::from_secs(seconds));
-        let mut pace = Pace::default();
-        assert_eq!(pace.wait(at(5)), Duration::ZERO);
+        let mut throttle = RenewalThrottle::new();
+        assert_eq!(throttle.remaining_delay(at(5)), Duration::ZERO);
         let mut now = at(5);
-        let mut waits = Vec::new();
+        let mut delays = Vec::new();
         for _ in 0..9 {
-            pace.begins(now);
-            waits.push(pace.wait(now).as_secs());
-            now = now + pace.wait(now);
+            throttle.record_renewal(now);
+            delays.push(throttle.remaining_delay(now).as_secs());
+            now = now + throttle.remaining_delay(now);
         }
-        assert_eq!(waits, [10, 20, 40, 80, 160, 320, 600, 10, 20], "the longest pause counts as quiet");
+        assert_eq!(delays, [10, 20, 40, 80, 160, 320, 600, 10, 20], "the maximum delay counts as an idle period");
     }
 }

@@ -1,18 +1,25 @@
-//! Folders of partitions that the cluster does not know: their topics were deleted while this broker was down.
+//! Handles stray partitions: directories of partitions that were deleted or moved while this broker was down.
 //!
-//! Path: the first image with this process's registration, before any shard has it → folders of unknown topics are set aside
-//! under a name that no partition has → deleted a week later. A shard takes one back whose topic is known after all.
+//! Before the shards receive the first metadata image, stray directories are renamed with a `-stray` suffix. They are
+//! deleted a week later. If a partition turns out to be assigned after all, its shard restores the directory.
 //!
-//! Invariant (R22): a folder is set aside only by an image that knows at least as much as the folder. How much that is stands in
-//! `metadata-seen`, which is written before a shard hears of a new topic or leads anew. A controller that knows less was restored
-//! from an old copy: topics that it does not know may be alive, so everything stays, also later, when its log has grown. It begins
-//! a new incarnation when the first broker tells it (R13), so that the others know it too. One that lost no more entries than it
-//! has added since cannot be told from one that lost none: therefore nothing is deleted at once.
+//! A directory is marked as stray only if the image is at least as recent as the log directory (R22). The
+//! `metadata-seen` checkpoint records how recent the log directory is. It is written before a shard learns of a new
+//! partition or becomes leader in a new epoch.
+//!
+//! A controller that is behind the checkpoint was restored from an old copy, so topics that it does not know may still
+//! hold live data. In that case nothing is marked or deleted, even after its log has grown past the checkpoint. The
+//! controller starts a new cluster incarnation when the first broker reports the gap (R13), which informs the other
+//! brokers. The loss cannot be detected if the controller has already appended as many entries as it lost, which is why
+//! nothing is deleted immediately.
 
+use std::cell::Cell;
+use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::Settings;
+use sakia_io::sync::notify::Wake;
 use sakia_io::{fs, sleep, wall_clock_ms};
 use sakia_log::checkpoint::MetadataSeen;
 use sakia_log::folder::{PartitionFolder, partitions, set_aside, strays, topic_of};
@@ -21,127 +28,156 @@ use sakia_protocol::ids::{MetadataIndex, PartitionKey, TopicId};
 use sakia_protocol::planted::{Planted, is_planted};
 use tracing::{error, warn};
 
-use super::Broker;
-use super::metadata_listener::Trouble;
+use super::context::ClusterContext;
+use super::error::FatalError;
 use crate::partition::read_replica::is_copied;
 
-/// How often folders that were set aside are looked at.
-const STRAYS_LOOK: Duration = Duration::from_hours(1);
+/// The interval between checks for expired stray directories.
+const STRAY_CHECK_INTERVAL: Duration = Duration::from_hours(1);
 
-/// How long a folder that the cluster does not know is kept aside before it is deleted: the usual retention of records, and
-/// time for a person to see that the controller was restored from an old copy.
-const STRAYS_KEPT: Duration = Duration::from_hours(7 * 24);
+/// How long a stray directory is kept. This equals the default log retention, and gives an operator time to notice that
+/// the controller was restored from an old copy.
+const STRAY_RETENTION: Duration = Duration::from_hours(7 * 24);
 
-/// What an image may say about folders.
+/// How a metadata image compares to the log directory's metadata checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Say {
-    /// It knows every topic that has a folder here and was not deleted.
-    Everything,
-    /// Nobody knows how much the folder has seen.
-    Nothing,
-    /// It knows less than the folder.
-    Less,
+enum ImageFreshness {
+    /// The image contains every partition in the log directory that has not been deleted.
+    UpToDate,
+    /// The log directory has no checkpoint.
+    Unknown,
+    /// The image is missing metadata that the log directory has seen.
+    Stale,
 }
 
-/// Pure.
-fn say(seen: Option<MetadataSeen>, image: &Image) -> Say {
-    match seen {
-        Some(_) if is_planted(Planted::OldImageBelieved) => Say::Everything,
-        None => Say::Nothing,
-        Some(seen) if seen.is_lost || seen.incarnation != image.incarnation || seen.index > image.index => Say::Less,
-        Some(_) => Say::Everything,
+fn image_freshness(checkpoint: Option<MetadataSeen>, image: &Image) -> ImageFreshness {
+    match checkpoint {
+        Some(_) if is_planted(Planted::OldImageBelieved) => ImageFreshness::UpToDate,
+        None => ImageFreshness::Unknown,
+        Some(seen) if seen.is_lost || seen.incarnation != image.incarnation || seen.index > image.index => {
+            ImageFreshness::Stale
+        }
+        Some(_) => ImageFreshness::UpToDate,
     }
 }
 
-/// Whether the cluster wants nothing of this folder: its topic is gone, or its replica was moved away. Pure.
-fn is_stray(image: &Image, settings: &Settings, folder: &PartitionFolder, topic_id: TopicId) -> bool {
-    let Some(record) = image.partition(&PartitionKey { topic_id, partition: folder.partition }) else { return true };
-    !record.replicas.contains(&settings.node_id) && !holds_copies(image, settings, topic_id)
+/// Returns whether the partition in `dir` has been deleted or is no longer assigned to this broker.
+fn is_stray(image: &Image, config: &Settings, dir: &PartitionFolder, topic_id: TopicId) -> bool {
+    let Some(partition) = image.partition(&PartitionKey { topic_id, partition: dir.partition }) else { return true };
+    !partition.replicas.contains(&config.node_id) && !is_read_replica_of(image, config, topic_id)
 }
 
-/// Whether this broker is a read replica that copies a topic. Pure.
-fn holds_copies(image: &Image, settings: &Settings, topic_id: TopicId) -> bool {
-    let Some(topic) = image.topic(&topic_id).filter(|_| settings.wal.copies_kept.is_some()) else { return false };
-    settings.topic_defaults.with(&topic.configs).is_ok_and(|own| is_copied(topic, &own))
+/// Returns whether this broker is a read replica that replicates the topic.
+fn is_read_replica_of(image: &Image, config: &Settings, topic_id: TopicId) -> bool {
+    let Some(topic) = image.topic(&topic_id).filter(|_| config.wal.copies_kept.is_some()) else { return false };
+    config.topic_defaults.with(&topic.configs).is_ok_and(|topic_config| is_copied(topic, &topic_config))
 }
 
-impl Broker {
-    /// Holds the folders against the first image. No shard has opened a log yet. A later one may name topics that no event told of.
-    pub(super) async fn judge_folders(&self, image: &Image) -> Result<(), Trouble> {
-        if self.seen.get().is_some() {
-            return self.see(image.index).await;
+/// Marks and deletes stray partition directories, and maintains the metadata checkpoint that makes this safe.
+pub(super) struct StrayCleaner {
+    context: Rc<ClusterContext>,
+    checkpoint: Cell<Option<MetadataSeen>>,
+    /// Starts the deletion loop after the first image has been processed.
+    initialized: Wake,
+}
+
+impl StrayCleaner {
+    pub(super) fn new(context: Rc<ClusterContext>) -> Self {
+        Self { context, checkpoint: Cell::new(None), initialized: Wake::default() }
+    }
+
+    /// Returns the metadata checkpoint on disk, or `None` until the first image has been processed.
+    pub(super) fn checkpoint(&self) -> Option<MetadataSeen> {
+        self.checkpoint.get()
+    }
+
+    /// Prepares the log directory for an image that is about to be published to the shards.
+    ///
+    /// The first image marks stray directories, which is safe because no shard has opened a log yet. Later images only
+    /// advance the checkpoint, because they can contain topics for which no event was received.
+    ///
+    /// # Errors
+    /// [`FatalError::LogDir`] if the log directory cannot be read or written.
+    pub(super) async fn on_image(&self, image: &Image) -> Result<(), FatalError> {
+        if self.checkpoint.get().is_some() {
+            return self.advance_checkpoint(image.index).await;
         }
-        let seen = MetadataSeen::read(&self.folder).await.map_err(|error| self.unreadable(&error))?;
-        let now = MetadataSeen { incarnation: image.incarnation, index: image.index, is_lost: false };
-        let now = match say(seen, image) {
-            Say::Everything => {
-                self.set_strays_aside(image).await.map_err(|error| self.unreadable(&error))?;
-                now
+        let previous = MetadataSeen::read(&self.context.log_dir).await.map_err(|error| self.log_dir_error(error))?;
+        let current = MetadataSeen { incarnation: image.incarnation, index: image.index, is_lost: false };
+        let checkpoint = match image_freshness(previous, image) {
+            ImageFreshness::UpToDate => {
+                self.mark_strays(image).await.map_err(|error| self.log_dir_error(error))?;
+                current
             }
-            Say::Nothing => now,
-            Say::Less => {
+            ImageFreshness::Unknown => current,
+            ImageFreshness::Stale => {
                 error!(
-                    broker = %self.settings.node_id, index = %image.index, ?seen,
-                    "the controller knows less than this folder has seen; folders of topics that it does not know are kept"
+                    broker = %self.context.broker_id(), index = %image.index, checkpoint = ?previous,
+                    "the controller's metadata is older than this log directory; keeping partitions that it does not know"
                 );
-                seen.map_or(now, |seen| MetadataSeen { is_lost: true, ..seen })
+                previous.map_or(current, |previous| MetadataSeen { is_lost: true, ..previous })
             }
         };
-        self.write_seen(now).await?;
-        self.judged.wake();
+        self.write_checkpoint(checkpoint).await?;
+        self.initialized.wake();
         Ok(())
     }
 
-    /// Metadata up to `index` is about to be handed to the shards, and names topics that may get folders.
-    pub(super) async fn see(&self, index: MetadataIndex) -> Result<(), Trouble> {
-        match self.seen.get() {
-            Some(seen) if seen.index < index => self.write_seen(MetadataSeen { index, ..seen }).await,
-            // Before the first image no shard makes a folder.
+    /// Records on disk that metadata up to `index` is about to be published to the shards.
+    ///
+    /// # Errors
+    /// [`FatalError::LogDir`] if the checkpoint cannot be written.
+    pub(super) async fn advance_checkpoint(&self, index: MetadataIndex) -> Result<(), FatalError> {
+        match self.checkpoint.get() {
+            Some(current) if current.index < index => self.write_checkpoint(MetadataSeen { index, ..current }).await,
+            // Shards create no partition directories before the first image.
             _ => Ok(()),
         }
     }
 
-    async fn write_seen(&self, seen: MetadataSeen) -> Result<(), Trouble> {
-        seen.write(&self.folder).await.map_err(|error| self.unreadable(&error))?;
-        self.seen.set(Some(seen));
+    async fn write_checkpoint(&self, checkpoint: MetadataSeen) -> Result<(), FatalError> {
+        checkpoint.write(&self.context.log_dir).await.map_err(|error| self.log_dir_error(error))?;
+        self.checkpoint.set(Some(checkpoint));
         Ok(())
     }
 
-    fn unreadable(&self, error: &std::io::Error) -> Trouble {
-        Trouble::Final(format!("the data folder {} failed: {error}", self.folder.display()))
+    fn log_dir_error(&self, source: io::Error) -> FatalError {
+        FatalError::LogDir { log_dir: self.context.log_dir.clone(), source }
     }
 
-    async fn set_strays_aside(&self, image: &Image) -> std::io::Result<()> {
-        for folder in partitions(&self.folder).await? {
-            let Some(topic_id) = topic_of(&self.folder.join(folder.name())).await? else { continue };
-            if is_stray(image, &self.settings, &folder, topic_id) {
-                let days = STRAYS_KEPT.as_secs() / 86_400;
-                warn!(folder = folder.name(), topic = %topic_id, days, "the cluster does not know this partition: set aside, and deleted later");
-                set_aside(&self.folder, &folder, wall_clock_ms()).await?;
+    async fn mark_strays(&self, image: &Image) -> io::Result<()> {
+        let log_dir = &self.context.log_dir;
+        for dir in partitions(log_dir).await? {
+            let Some(topic_id) = topic_of(&log_dir.join(dir.name())).await? else { continue };
+            if is_stray(image, &self.context.config, &dir, topic_id) {
+                let retention_days = STRAY_RETENTION.as_secs() / 86_400;
+                warn!(dir = dir.name(), %topic_id, retention_days, "marking partition as stray because it is not assigned to this broker");
+                set_aside(log_dir, &dir, wall_clock_ms()).await?;
             }
         }
         Ok(())
     }
 
-    /// Deletes what was set aside long ago, for ever.
-    pub(super) async fn delete_strays(self: Rc<Self>) {
-        let kept_ms = i64::try_from(STRAYS_KEPT.as_millis()).expect("a week");
-        self.judged.wait().await;
+    /// Periodically deletes expired stray directories until the task is dropped.
+    pub(super) async fn run(self: Rc<Self>) {
+        let retention_ms = i64::try_from(STRAY_RETENTION.as_millis()).expect("the retention fits in an i64");
+        self.initialized.wait().await;
         loop {
-            // A cluster that has lost topics may know them again one day.
-            if self.seen.get().is_some_and(|seen| !seen.is_lost)
-                && let Err(why) = self.delete_strays_before(wall_clock_ms() - kept_ms).await
+            // Nothing is deleted after the controller has lost metadata, because the topics may still be restored.
+            if self.checkpoint.get().is_some_and(|checkpoint| !checkpoint.is_lost)
+                && let Err(error) = self.delete_strays_before(wall_clock_ms() - retention_ms).await
             {
-                warn!("folders that were set aside could not be deleted: {why}");
+                warn!(%error, "failed to delete stray partition directories");
             }
-            sleep(STRAYS_LOOK).await;
+            sleep(STRAY_CHECK_INTERVAL).await;
         }
     }
 
-    async fn delete_strays_before(&self, limit_ms: i64) -> std::io::Result<()> {
-        for stray in strays(&self.folder).await?.into_iter().filter(|stray| stray.since_ms <= limit_ms) {
-            warn!(folder = stray.name, "deleting a partition that the cluster has not known for a long time");
-            fs::remove_dir_all(&self.folder.join(&stray.name)).await?;
+    async fn delete_strays_before(&self, cutoff_ms: i64) -> io::Result<()> {
+        let log_dir = &self.context.log_dir;
+        for stray in strays(log_dir).await?.into_iter().filter(|stray| stray.since_ms <= cutoff_ms) {
+            warn!(dir = stray.name, "deleting expired stray partition directory");
+            fs::remove_dir_all(&log_dir.join(&stray.name)).await?;
         }
         Ok(())
     }
@@ -154,15 +190,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_image_that_knows_as_much_as_the_folder_says_anything_about_it() {
+    fn image_is_up_to_date_only_if_it_covers_the_checkpoint() {
         let mut image = Image::default();
         image.advance(MetadataIndex::new(50));
         image.incarnation = Uuid::from_bytes([1; 16]);
-        let seen = MetadataSeen { incarnation: image.incarnation, index: MetadataIndex::new(50), is_lost: false };
-        assert_eq!(say(Some(seen), &image), Say::Everything);
-        assert_eq!(say(Some(MetadataSeen { index: MetadataIndex::new(51), ..seen }), &image), Say::Less);
-        assert_eq!(say(Some(MetadataSeen { incarnation: Uuid::ZERO, ..seen }), &image), Say::Less);
-        assert_eq!(say(Some(MetadataSeen { is_lost: true, ..seen }), &image), Say::Less);
-        assert_eq!(say(None, &image), Say::Nothing);
+        let checkpoint = MetadataSeen { incarnation: image.incarnation, index: MetadataIndex::new(50), is_lost: false };
+        assert_eq!(image_freshness(Some(checkpoint), &image), ImageFreshness::UpToDate);
+        assert_eq!(
+            image_freshness(Some(MetadataSeen { index: MetadataIndex::new(51), ..checkpoint }), &image),
+            ImageFreshness::Stale
+        );
+        assert_eq!(
+            image_freshness(Some(MetadataSeen { incarnation: Uuid::ZERO, ..checkpoint }), &image),
+            ImageFreshness::Stale
+        );
+        assert_eq!(image_freshness(Some(MetadataSeen { is_lost: true, ..checkpoint }), &image), ImageFreshness::Stale);
+        assert_eq!(image_freshness(None, &image), ImageFreshness::Unknown);
     }
 }

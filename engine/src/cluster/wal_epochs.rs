@@ -1,7 +1,9 @@
-//! Runs on their way to the controller: one OpenRun at a time, with everything that leaders opened meanwhile (R14).
+//! Sends the requests that `remote.wal.ack=object` needs to the controller: opening WAL epochs (R14) and raising the
+//! floor of the sequenced WAL stream (R16).
 //!
-//! Invariant: a run is proposed only for the stream of the present registration. That it stands shows in the metadata; the codes here
-//! only say whether to try again.
+//! One request to open WAL epochs is in flight at a time, and the next one batches everything submitted meanwhile. An
+//! epoch is proposed only for the stream of the current broker epoch. Accepted epochs reach the shards as metadata
+//! events, so the error codes only decide whether to retry.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,114 +18,125 @@ use sakia_protocol::messages::open_run::OpenRunRequest;
 use sakia_protocol::messages::stream_floor::StreamFloorRequest;
 use tracing::warn;
 
-use super::Broker;
-use super::controllers::Line;
-use crate::cluster::messages::RunPlace;
-use crate::cluster::proposals::{ALTER_PARTITION_MAX, PROPOSALS_PER_REQUEST_MAX};
+use super::alter_partition::{ALTER_PARTITION_TIMEOUT, PARTITIONS_PER_REQUEST_MAX};
+use super::context::ClusterContext;
+use super::controller_client::Channel;
+use super::messages::RunPlace;
 
-type Waiting = (RunPlace, NewRun, Reply<ErrorCode>);
-
-/// Runs that wait for the next request: at most one for each partition that is led here.
-#[derive(Default)]
-pub(super) struct Runs {
-    waiting: RefCell<Vec<Waiting>>,
-    wake: Wake,
+/// A WAL epoch that a partition leader wants to open.
+struct PendingWalEpoch {
+    position: RunPlace,
+    wal_epoch: NewRun,
+    reply: Reply<ErrorCode>,
 }
 
-impl Runs {
-    pub(super) fn add(&self, place: RunPlace, run: NewRun, reply: Reply<ErrorCode>) {
-        self.waiting.borrow_mut().push((place, run, reply));
-        self.wake.wake();
+/// Batches the WAL epochs of all shards into requests to the controller.
+pub(super) struct WalEpochManager {
+    context: Rc<ClusterContext>,
+    /// The epochs that have not been sent yet. There is at most one for each partition that this broker leads.
+    pending: RefCell<Vec<PendingWalEpoch>>,
+    not_empty: Wake,
+}
+
+impl WalEpochManager {
+    pub(super) fn new(context: Rc<ClusterContext>) -> Self {
+        Self { context, pending: RefCell::default(), not_empty: Wake::default() }
     }
 
-    /// What goes with the next request.
-    fn take(&self) -> Vec<Waiting> {
-        let mut waiting = self.waiting.borrow_mut();
-        let count = waiting.len().min(PROPOSALS_PER_REQUEST_MAX);
-        let taken = waiting.drain(..count).collect();
-        if !waiting.is_empty() {
-            self.wake.wake();
+    /// Queues a WAL epoch that starts at `position`. `reply` receives the controller's error code.
+    pub(super) fn submit(&self, position: RunPlace, wal_epoch: NewRun, reply: Reply<ErrorCode>) {
+        self.pending.borrow_mut().push(PendingWalEpoch { position, wal_epoch, reply });
+        self.not_empty.wake();
+    }
+
+    /// Removes the epochs for one request.
+    fn next_batch(&self) -> Vec<PendingWalEpoch> {
+        let mut pending = self.pending.borrow_mut();
+        let count = pending.len().min(PARTITIONS_PER_REQUEST_MAX);
+        let batch = pending.drain(..count).collect();
+        if !pending.is_empty() {
+            self.not_empty.wake();
         }
-        taken
+        batch
     }
-}
 
-impl Broker {
-    /// Sends what leaders open, for ever.
-    pub(super) async fn send_runs(self: Rc<Self>) {
+    /// Sends queued WAL epochs until the task is dropped.
+    pub(super) async fn run(self: Rc<Self>) {
         loop {
-            self.runs.wake.wait().await;
-            let epoch = self.registration.get();
-            let (present, late): (Vec<Waiting>, Vec<Waiting>) =
-                self.runs.take().into_iter().partition(|(place, ..)| Some(place.broker_epoch) == epoch);
-            for (.., reply) in late {
-                let _ = reply.send(ErrorCode::StaleBrokerEpoch);
+            self.not_empty.wait().await;
+            let broker_epoch = self.context.broker_epoch();
+            let (current, stale): (Vec<_>, Vec<_>) =
+                self.next_batch().into_iter().partition(|pending| Some(pending.position.broker_epoch) == broker_epoch);
+            for pending in stale {
+                let _ = pending.reply.send(ErrorCode::StaleBrokerEpoch);
             }
-            if present.is_empty() {
-                continue;
-            }
-            let codes = self.ask_for_runs(&present).await;
-            for ((.., reply), code) in present.into_iter().zip(codes) {
-                // The partition may have another leader by now.
-                let _ = reply.send(code);
+            let codes = self.send_request(&current).await;
+            for (pending, code) in current.into_iter().zip(codes) {
+                // The requester may have lost leadership meanwhile.
+                let _ = pending.reply.send(code);
             }
         }
     }
 
-    /// Asks whether objects of the gapless stream may be deleted below a number.
-    pub(super) fn ask_for_floor(self: &Rc<Self>, broker_epoch: BrokerEpoch, floor: u64, reply: Reply<ErrorCode>) {
-        let broker = self.clone();
+    /// Requests the controller's permission to delete the objects numbered below `floor` from the sequenced WAL stream
+    /// of `broker_epoch`.
+    pub(super) fn set_stream_floor(&self, broker_epoch: BrokerEpoch, floor: u64, reply: Reply<ErrorCode>) {
+        let context = self.context.clone();
         spawn(Class::Background, async move {
             let request = StreamFloorRequest {
-                broker_id: broker.settings.node_id.get(),
+                broker_id: context.broker_id().get(),
                 broker_epoch: broker_epoch.get(),
-                floor: i64::try_from(floor).expect("objects are numbered below 2^63"),
+                floor: object_number_to_wire(floor),
             };
-            let answer = broker.controllers.call(Line::Internal, &request, 0, ALTER_PARTITION_MAX).await;
-            let code = answer.map_or(ErrorCode::NetworkException, |answer| ErrorCode::from_wire(answer.error_code));
-            // The combiner may be stopping.
+            let result = context.controller.call(Channel::Internal, &request, 0, ALTER_PARTITION_TIMEOUT).await;
+            let code = result.map_or(ErrorCode::NetworkException, |response| ErrorCode::from_wire(response.error_code));
+            // The combiner may be shutting down.
             let _ = reply.send(code);
         })
         .detach();
     }
 
-    async fn ask_for_runs(&self, runs: &[Waiting]) -> Vec<ErrorCode> {
-        let all = |code| vec![code; runs.len()];
-        let Some(request) = request(self.settings.node_id, runs) else { return Vec::new() };
-        match self.controllers.call(Line::Internal, &request, 0, ALTER_PARTITION_MAX).await {
-            Ok(answer) => match ErrorCode::from_wire(answer.error_code) {
-                ErrorCode::None if answer.run_error_codes.len() == runs.len() => {
-                    answer.run_error_codes.into_iter().map(ErrorCode::from_wire).collect()
+    /// Returns one error code for each element of `batch`. An empty batch sends no request.
+    async fn send_request(&self, batch: &[PendingWalEpoch]) -> Vec<ErrorCode> {
+        let fail_all = |code| vec![code; batch.len()];
+        let Some(request) = build_request(self.context.broker_id(), batch) else { return Vec::new() };
+        match self.context.controller.call(Channel::Internal, &request, 0, ALTER_PARTITION_TIMEOUT).await {
+            Ok(response) => match ErrorCode::from_wire(response.error_code) {
+                ErrorCode::None if response.run_error_codes.len() == batch.len() => {
+                    response.run_error_codes.into_iter().map(ErrorCode::from_wire).collect()
                 }
-                ErrorCode::None => all(ErrorCode::UnknownServerError),
-                code => all(code),
+                ErrorCode::None => fail_all(ErrorCode::UnknownServerError),
+                code => fail_all(code),
             },
             Err(error) => {
-                warn!(%error, partitions = runs.len(), "OpenRun was not answered");
-                all(ErrorCode::NetworkException)
+                warn!(%error, partitions = batch.len(), "failed to open WAL epochs at the controller");
+                fail_all(ErrorCode::NetworkException)
             }
         }
     }
 }
 
-/// Runs of one stream as a request.
-fn request(broker: BrokerId, runs: &[Waiting]) -> Option<OpenRunRequest> {
-    let (place, ..) = runs.first()?;
-    let number = |object: u64| i64::try_from(object).expect("objects are numbered below 2^63");
-    let row = |(place, run, _): &Waiting| open_run::NewRun {
-        topic_id: run.key.topic_id,
-        partition_index: run.key.partition.get(),
-        leader_epoch: run.leader_epoch.get(),
-        first_object: number(place.first_object),
-        start_offset: run.start.get(),
-        log_start_offset: run.log_start.get(),
-        tiered_offset: run.elsewhere.get(),
+fn object_number_to_wire(number: u64) -> i64 {
+    i64::try_from(number).expect("object numbers are below 2^63")
+}
+
+/// Builds the request for WAL epochs that all belong to one stream. Returns `None` if `batch` is empty.
+fn build_request(broker: BrokerId, batch: &[PendingWalEpoch]) -> Option<OpenRunRequest> {
+    let stream = batch.first()?.position;
+    let entry = |PendingWalEpoch { position, wal_epoch, .. }: &PendingWalEpoch| open_run::NewRun {
+        topic_id: wal_epoch.key.topic_id,
+        partition_index: wal_epoch.key.partition.get(),
+        leader_epoch: wal_epoch.leader_epoch.get(),
+        first_object: object_number_to_wire(position.first_object),
+        start_offset: wal_epoch.start.get(),
+        log_start_offset: wal_epoch.log_start.get(),
+        tiered_offset: wal_epoch.elsewhere.get(),
     };
     Some(OpenRunRequest {
         broker_id: broker.get(),
-        broker_epoch: place.broker_epoch.get(),
-        incarnation_id: place.incarnation,
-        bucket: i8::try_from(place.bucket).expect("buckets are numbered below BUCKETS_MAX"),
-        runs: runs.iter().map(row).collect(),
+        broker_epoch: stream.broker_epoch.get(),
+        incarnation_id: stream.incarnation,
+        bucket: i8::try_from(stream.bucket).expect("bucket numbers are below BUCKETS_MAX"),
+        runs: batch.iter().map(entry).collect(),
     })
 }

@@ -1,0 +1,228 @@
+//! Sends partition leaders' proposals to the controller: ISR changes, leadership transfers and ack mode switches.
+//!
+//! One AlterPartition request is in flight at a time, and the next one batches everything that was proposed meanwhile.
+//! Only the newest proposal of each partition is queued. A stale proposal is harmless because the controller checks its
+//! epochs. Accepted changes reach the shards as metadata events, so the error codes only decide whether to propose again.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::Reply;
+use sakia_io::sync::notify::Wake;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, PartitionIndex, PartitionKey};
+use sakia_protocol::messages::alter_partition::{
+    AckSwitch, AlterPartitionRequest, AlterPartitionResponse, BrokerState, HandOver, PartitionData, TopicData,
+};
+use sakia_replication::{IsrProposal, Proposed};
+use tracing::{debug, warn};
+
+use super::context::ClusterContext;
+use super::controller_client::Channel;
+
+/// The maximum number of submissions that wait for the next request. Further ones fail with REQUEST_TIMED_OUT.
+const PENDING_SUBMISSIONS_MAX: usize = 1024;
+
+/// The maximum number of partitions in one request. The rest are sent in the next one.
+pub(super) const PARTITIONS_PER_REQUEST_MAX: usize = 2_000;
+
+/// The timeout of one request. Partition leaders retry failed proposals themselves.
+pub(super) const ALTER_PARTITION_TIMEOUT: Duration = Duration::from_secs(10);
+
+type ResultSender = Reply<Vec<(PartitionKey, ErrorCode)>>;
+
+/// Proposals, and the shards that wait for their results.
+#[derive(Default)]
+struct ProposalBatch {
+    proposals: BTreeMap<PartitionKey, IsrProposal>,
+    /// The partitions of each submission, and the sender for their results.
+    replies: Vec<(Vec<PartitionKey>, ResultSender)>,
+}
+
+/// The proposals that have not been sent yet.
+#[derive(Default)]
+struct ProposalQueue {
+    pending: RefCell<ProposalBatch>,
+    not_empty: Wake,
+}
+
+impl ProposalQueue {
+    fn push(&self, proposals: Vec<(PartitionKey, IsrProposal)>, reply: ResultSender) {
+        let keys: Vec<PartitionKey> = proposals.iter().map(|(key, _)| *key).collect();
+        let mut pending = self.pending.borrow_mut();
+        if pending.replies.len() >= PENDING_SUBMISSIONS_MAX {
+            drop(pending);
+            let _ = reply.send(keys.iter().map(|key| (*key, ErrorCode::RequestTimedOut)).collect());
+            return;
+        }
+        pending.proposals.extend(proposals);
+        pending.replies.push((keys, reply));
+        self.not_empty.wake();
+    }
+
+    /// Removes the proposals for one request. A submission that is split across requests completes with the last one.
+    fn next_batch(&self) -> ProposalBatch {
+        let mut pending = self.pending.borrow_mut();
+        let mut batch = std::mem::take(&mut *pending);
+        if let Some(&first_deferred) = batch.proposals.keys().nth(PARTITIONS_PER_REQUEST_MAX) {
+            pending.proposals = batch.proposals.split_off(&first_deferred);
+            (pending.replies, batch.replies) =
+                batch.replies.into_iter().partition(|(keys, _)| keys.iter().any(|key| *key >= first_deferred));
+            self.not_empty.wake();
+        }
+        batch
+    }
+}
+
+/// Batches the proposals of all shards into AlterPartition requests.
+pub(super) struct AlterPartitionManager {
+    context: Rc<ClusterContext>,
+    queue: ProposalQueue,
+}
+
+impl AlterPartitionManager {
+    pub(super) fn new(context: Rc<ClusterContext>) -> Self {
+        Self { context, queue: ProposalQueue::default() }
+    }
+
+    /// Queues proposals for the next request. `reply` receives an error code for each partition.
+    pub(super) fn submit(&self, proposals: Vec<(PartitionKey, IsrProposal)>, reply: ResultSender) {
+        self.queue.push(proposals, reply);
+    }
+
+    /// Sends queued proposals until the task is dropped.
+    pub(super) async fn run(self: Rc<Self>) {
+        loop {
+            self.queue.not_empty.wait().await;
+            let batch = self.queue.next_batch();
+            if batch.proposals.is_empty() {
+                continue;
+            }
+            let codes = self.send_request(batch.proposals).await;
+            for (keys, reply) in batch.replies {
+                // A partition without a code was sent in an earlier request, because its submission was split.
+                let code_of = |key: &PartitionKey| codes.get(key).copied().unwrap_or(ErrorCode::None);
+                // The shard may no longer be waiting for the results.
+                let _ = reply.send(keys.iter().map(|key| (*key, code_of(key))).collect());
+            }
+        }
+    }
+
+    async fn send_request(&self, proposals: BTreeMap<PartitionKey, IsrProposal>) -> BTreeMap<PartitionKey, ErrorCode> {
+        let fail_all = |code| proposals.keys().map(|key| (*key, code)).collect();
+        let Some(epoch) = self.context.broker_epoch() else { return fail_all(ErrorCode::BrokerIdNotRegistered) };
+        let request = build_request(self.context.broker_id(), epoch, &proposals);
+        match self.context.controller.call(Channel::Internal, &request, 3, ALTER_PARTITION_TIMEOUT).await {
+            Ok(response) => {
+                let code = ErrorCode::from_wire(response.error_code);
+                if code != ErrorCode::None {
+                    debug!(code = code.name(), "the controller rejected an AlterPartition request");
+                    return fail_all(code);
+                }
+                let codes: BTreeMap<_, _> =
+                    proposals.keys().map(|key| (*key, partition_error(&response, key))).collect();
+                for (key, code) in codes.iter().filter(|(_, code)| !code.is_none()) {
+                    debug!(partition = %key, code = code.name(), "the controller rejected a partition change");
+                }
+                codes
+            }
+            Err(error) => {
+                warn!(%error, partitions = proposals.len(), "AlterPartition request to the controller failed");
+                fail_all(ErrorCode::NetworkException)
+            }
+        }
+    }
+}
+
+/// Builds a version 3 request. The map's order keeps the partitions of each topic together.
+fn build_request(
+    broker: BrokerId,
+    epoch: BrokerEpoch,
+    proposals: &BTreeMap<PartitionKey, IsrProposal>,
+) -> AlterPartitionRequest {
+    let mut topics: Vec<TopicData> = Vec::new();
+    for (key, proposal) in proposals {
+        let topic_id = key.topic_id;
+        if topics.last().is_none_or(|topic| topic.topic_id != topic_id) {
+            topics.push(TopicData { topic_id, partitions: Vec::new() });
+        }
+        let member = |(broker, epoch): &(BrokerId, BrokerEpoch)| BrokerState {
+            broker_id: broker.get(),
+            broker_epoch: epoch.get(),
+        };
+        topics.last_mut().expect("the topic was added above").partitions.push(PartitionData {
+            partition_index: key.partition.get(),
+            leader_epoch: proposal.leader_epoch.get(),
+            new_isr: Vec::new(),
+            new_isr_with_epochs: proposal.isr.iter().map(member).collect(),
+            leader_recovery_state: 0,
+            partition_epoch: proposal.partition_epoch.get(),
+            hand_over: match proposal.proposed {
+                Proposed::Leader(next) => HandOver { leader_id: next.to.get(), end_offset: next.end.get() },
+                Proposed::Members | Proposed::Ack(_) => HandOver::default(),
+            },
+            ack_switch: match proposal.proposed {
+                Proposed::Ack(switch) => {
+                    AckSwitch { wal_ack: switch.to.number(), log_start_offset: switch.log_start.get() }
+                }
+                Proposed::Members | Proposed::Leader(_) => AckSwitch::default(),
+            },
+        });
+    }
+    AlterPartitionRequest { broker_id: broker.get(), broker_epoch: epoch.get(), topics }
+}
+
+fn partition_error(response: &AlterPartitionResponse, key: &PartitionKey) -> ErrorCode {
+    let topics = response.topics.iter().filter(|topic| topic.topic_id == key.topic_id);
+    let mut results = topics.flat_map(|topic| &topic.partitions);
+    let result = results.find(|result| PartitionIndex::from_wire(result.partition_index) == Some(key.partition));
+    result.map_or(ErrorCode::UnknownServerError, |result| ErrorCode::from_wire(result.error_code))
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_io::oneshot;
+    use sakia_protocol::ids::{LeaderEpoch, PartitionEpoch, Uuid};
+
+    use super::*;
+
+    fn proposal(topic: u8, partition: i32, partition_epoch: i32) -> (PartitionKey, IsrProposal) {
+        let key = PartitionKey { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(partition) };
+        let proposal = IsrProposal {
+            leader_epoch: LeaderEpoch::new(4),
+            partition_epoch: PartitionEpoch::new(partition_epoch),
+            isr: vec![(BrokerId::new(1), BrokerEpoch::new(9))],
+            proposed: Proposed::Members,
+        };
+        (key, proposal)
+    }
+
+    #[test]
+    fn newer_proposal_replaces_the_queued_one() {
+        let queue = ProposalQueue::default();
+        for epoch in [6, 7] {
+            queue.push(vec![proposal(1, 0, epoch), proposal(2, 3, epoch)], oneshot().0);
+        }
+        let batch = queue.next_batch();
+        assert_eq!(batch.replies.len(), 2);
+        let request = build_request(BrokerId::new(1), BrokerEpoch::new(9), &batch.proposals);
+        assert_eq!(request.topics.len(), 2);
+        for topic in &request.topics {
+            assert_eq!(topic.partitions.len(), 1);
+            assert_eq!(topic.partitions[0].partition_epoch, 7);
+        }
+    }
+
+    #[test]
+    fn excess_proposals_are_deferred_to_the_next_request() {
+        let queue = ProposalQueue::default();
+        let count = i32::try_from(PARTITIONS_PER_REQUEST_MAX).unwrap() + 5;
+        queue.push((0..count).map(|partition| proposal(1, partition, 1)).collect(), oneshot().0);
+        let first = queue.next_batch();
+        assert_eq!((first.proposals.len(), first.replies.len()), (PARTITIONS_PER_REQUEST_MAX, 0));
+        let second = queue.next_batch();
+        assert_eq!((second.proposals.len(), second.replies.len()), (5, 1));
+    }
+}

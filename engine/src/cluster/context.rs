@@ -1,0 +1,55 @@
+//! State that the components on the control thread share.
+
+use std::cell::{Cell, RefCell};
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use sakia_config::Settings;
+use sakia_io::Sender;
+use sakia_metadata::Image;
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
+
+use super::controller_client::ControllerClient;
+use super::messages::ClusterUpdate;
+use super::registration::Registration;
+
+/// The broker's identity, its view of the cluster, and its connections to the controller and the shards.
+pub(super) struct ClusterContext {
+    pub(super) config: Arc<Settings>,
+    pub(super) controller: ControllerClient,
+    pub(super) log_dir: PathBuf,
+    pub(super) directory_id: Uuid,
+    /// The cluster that the log directory belongs to. For a new directory, the metadata listener sets it from the first
+    /// image.
+    pub(super) cluster_id: RefCell<Option<String>>,
+    /// The broker's registration. Only `BrokerLifecycle` changes it.
+    pub(super) registration: Cell<Registration>,
+    /// The latest metadata image, which can be ahead of the shards. Only the metadata listener changes it.
+    pub(super) image: Rc<RefCell<Image>>,
+    pub(super) shards: Arc<[Sender<ClusterUpdate>]>,
+    /// The metadata index that each shard has applied, or a negative value before its first image.
+    pub(super) applied_indexes: Arc<[Arc<AtomicI64>]>,
+}
+
+impl ClusterContext {
+    pub(super) fn broker_id(&self) -> BrokerId {
+        self.config.node_id
+    }
+
+    pub(super) fn is_read_replica(&self) -> bool {
+        self.config.wal.copies_kept.is_some()
+    }
+
+    /// Returns the current broker epoch, or `None` while the broker is not registered.
+    pub(super) fn broker_epoch(&self) -> Option<BrokerEpoch> {
+        self.registration.get().epoch()
+    }
+
+    /// Returns the highest metadata index that every shard has applied.
+    pub(super) fn applied_index(&self) -> Option<MetadataIndex> {
+        let lowest = self.applied_indexes.iter().map(|index| index.load(Ordering::Acquire)).min();
+        lowest.and_then(MetadataIndex::from_wire)
+    }
+}

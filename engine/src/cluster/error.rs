@@ -1,0 +1,52 @@
+//! Errors of the control thread.
+
+use std::io;
+use std::path::PathBuf;
+
+use sakia_metadata::WireError;
+use sakia_network::peer::RpcError;
+use sakia_protocol::api::error::ErrorCode;
+
+/// The reason why a request to the controller failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RequestError {
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    #[error("the controller returned {}", .0.name())]
+    Rejected(ErrorCode),
+    #[error("node.id is in use by another process whose session has not expired (DUPLICATE_BROKER_REGISTRATION)")]
+    NodeIdInUse,
+}
+
+/// An error that retrying cannot fix. The broker logs it and the process exits.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FatalError {
+    #[error("another process has registered with this broker's node.id")]
+    NodeIdTakenOver,
+    #[error("the log directory belongs to another cluster than the controller (INCONSISTENT_CLUSTER_ID)")]
+    InconsistentClusterId,
+    #[error("partitions are assigned to this node.id; a read replica needs a node.id without assigned partitions")]
+    ReadReplicaHasAssignments,
+    #[error("the controller rejected the registration with {}; check this broker's listeners, rack and features", .0.name())]
+    RegistrationRejected(ErrorCode),
+    /// The process cannot continue, because WAL object keys contain the cluster incarnation and the shards hold epochs
+    /// of the previous one.
+    #[error(
+        "the controller was restored from an older copy of its metadata log and started a new cluster incarnation; \
+         restart this broker to join it"
+    )]
+    ClusterIncarnationChanged,
+    #[error("the controller has lost metadata that this broker has already applied; restart this broker to report it")]
+    ControllerLostMetadata,
+    #[error("failed to decode cluster metadata; the controller may run a newer version: {0}")]
+    UndecodableMetadata(#[from] WireError),
+    #[error(
+        "topic {topic} uses tiered storage, but remote.log.storage.system.enable=false; set it to true and configure \
+         remote.log.storage.url, or first delete all topics with remote.storage.enable=true"
+    )]
+    TieredStorageDisabled { topic: String },
+    #[error("failed to write meta.properties in {}: {source}", log_dir.display())]
+    WriteMetaProperties { log_dir: PathBuf, source: io::Error },
+    #[error("failed to access log directory {}: {source}", log_dir.display())]
+    LogDir { log_dir: PathBuf, source: io::Error },
+}
