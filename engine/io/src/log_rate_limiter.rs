@@ -68,17 +68,6 @@ impl<K: Ord> Default for LogRateLimiter<K> {
     }
 }
 
-/// Superseded by [`LogRateLimiter`].
-#[derive(Default, Debug)]
-pub struct Told(LogRateLimiter);
-
-impl Told {
-    /// See [`LogRateLimiter::record`].
-    pub fn more(&self, amount: usize, now: Duration) -> Option<u64> {
-        self.0.record(amount, now)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -52,7 +52,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Arena, now, wall_clock_ms};
+use sakia_io::{Arena, LogRateLimiter, now, wall_clock_ms};
 use sakia_metrics::Histogram;
 use sakia_protocol::batch::{BatchProducer, CheckedBatch, StampedTime, TimestampType};
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionKey};
@@ -210,7 +210,7 @@ struct Inner {
     /// Held while syncing, writing state files, or adding and removing segments. Acquire it before `write_lock`.
     upkeep: Turn,
     settling: Cell<bool>,
-    damage_told: RefCell<reader::DamageTold>,
+    damage_told: LogRateLimiter<(Offset, u32)>,
     /// The histogram for sync latency, if one has been set.
     sync_micros: OnceCell<Histogram>,
 }
@@ -245,7 +245,7 @@ impl Log {
             pen: Turn::default(),
             upkeep: Turn::default(),
             settling: Cell::new(false),
-            damage_told: RefCell::default(),
+            damage_told: reader::corruption_log_limiter(),
             sync_micros: OnceCell::new(),
         })))
     }

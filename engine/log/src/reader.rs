@@ -7,14 +7,13 @@
 //! Corruption affects only nearby offsets: earlier batches are still returned, and reading resumes at the next index
 //! entry. Cancelling a read is safe and at most leaves a file open.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{File, OpenOptions, fs, now};
+use sakia_io::{File, LogRateLimiter, OpenOptions, fs, now};
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
 use sakia_protocol::ids::Offset;
 
@@ -402,7 +401,7 @@ impl Log {
 
     pub(super) fn damaged(&self, base: Offset, at: Position, what: &str) -> LogError {
         let file = self.segment_path(base);
-        if self.0.damage_told.borrow_mut().is_due((base, at.get()), now().as_duration()) {
+        if self.0.damage_told.record_for((base, at.get()), 1, now().as_duration()).is_some() {
             tracing::error!(file = %file.display(), position = at.get(), what, "detected corruption in log segment");
         }
         LogError::Damaged { file, position: at.in_file(), what: what.to_owned() }
@@ -519,23 +518,9 @@ fn placed(bytes: &[u8], offsets: &Range<Offset>) -> Result<BatchHeader, String> 
     Ok(batch)
 }
 
-/// Limits corruption messages to one per location every ten minutes.
-#[derive(Default)]
-pub(super) struct DamageTold(BTreeMap<(Offset, u32), Duration>);
-
-impl DamageTold {
-    const EVERY: Duration = Duration::from_mins(10);
-    /// The maximum number of tracked locations. Further locations are not logged until an entry expires.
-    const PLACES_MAX: usize = 16;
-
-    fn is_due(&mut self, place: (Offset, u32), now: Duration) -> bool {
-        self.0.retain(|_, told| now < *told + Self::EVERY);
-        let is_due = !self.0.contains_key(&place) && self.0.len() < Self::PLACES_MAX;
-        if is_due {
-            self.0.insert(place, now);
-        }
-        is_due
-    }
+/// Returns a limiter that allows one corruption message every ten minutes for each segment base offset and position.
+pub(super) fn corruption_log_limiter() -> LogRateLimiter<(Offset, u32)> {
+    LogRateLimiter::new(Duration::from_mins(10))
 }
 
 #[cfg(test)]
@@ -544,12 +529,13 @@ mod tests {
 
     #[test]
     fn corruption_messages_are_rate_limited_per_location() {
-        let mut told = DamageTold::default();
+        let limiter = corruption_log_limiter();
+        let is_logged = |location, now| limiter.record_for(location, 1, now).is_some();
         let at = |minutes| Duration::from_mins(minutes);
         let place = |position| (Offset::ZERO, position);
-        let lines: Vec<u64> = (0..25).filter(|minute| told.is_due(place(7), at(*minute))).collect();
+        let lines: Vec<u64> = (0..25).filter(|minute| is_logged(place(7), at(*minute))).collect();
         assert_eq!(lines, [0, 10, 20]);
-        assert!(told.is_due(place(8), at(25)), "a different location is logged");
-        assert_eq!((100..200).filter(|position| told.is_due(place(*position), at(26))).count(), 14);
+        assert!(is_logged(place(8), at(25)), "a different location is logged");
+        assert_eq!((100..200).filter(|position| is_logged(place(*position), at(26))).count(), 14);
     }
 }

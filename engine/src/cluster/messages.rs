@@ -23,50 +23,55 @@ pub enum ClusterUpdate {
     /// Stops accepting produce requests before leadership moves away. Responds once every appended record is committed,
     /// so that the next leader also has the records produced with `acks=1`.
     HandOver { reply: Reply<()> },
-    /// Accepts produce requests again after a `HandOver`.
+    /// Accepts produce requests again after [`ClusterUpdate::PauseAndDrain`].
     Resume,
 }
 
 /// An update from the control thread to the combiner.
 pub enum CombinerUpdate {
-    /// The broker has registered, and new WAL objects are named after this registration. `remembered` is the cluster
-    /// incarnation, if any, for which the log directory holds metadata that the controller has lost.
+    /// The broker has registered, and new WAL objects are named after this registration. `lost_incarnation` is the
+    /// cluster incarnation, if any, for which the log directory holds metadata that the controller has lost.
     Registered { broker_epoch: BrokerEpoch, incarnation: Uuid, remembered: Option<Uuid> },
     /// The brokers that are now active. Each deletes its own expired objects, and one deletes those of the rest (R23).
     Active(BTreeSet<BrokerId>),
 }
 
-/// What the control shard is told or asked.
+/// A request to the broker's control thread.
 pub enum ControlMessage {
-    /// Propose ISR changes. What is taken shows as a metadata event; the codes say what was refused or is unknown.
+    /// Proposes ISR changes to the controller. Accepted changes arrive as metadata events, and the error codes identify
+    /// the proposals that were rejected or whose outcome is unknown.
     AlterPartition { proposals: Vec<(PartitionKey, IsrProposal)>, reply: Reply<Vec<(PartitionKey, ErrorCode)>> },
-    /// Propose that a leader's run begins at that place. What is taken shows as a metadata event.
+    /// Proposes a WAL epoch that starts at `position` (R14). An accepted epoch arrives as a metadata event.
     OpenRun { place: RunPlace, run: NewRun, reply: Reply<ErrorCode> },
-    /// Ask whether the objects of this registration's gapless stream may be deleted below a number (R16).
+    /// Requests permission to delete the objects numbered below `floor` from the sequenced WAL stream of `broker_epoch`
+    /// (R16).
     StreamFloor { broker_epoch: BrokerEpoch, floor: u64, reply: Reply<ErrorCode> },
-    /// Send a request to the controller as it was received; the answer is the response body's frame.
+    /// Forwards a client's request frame unchanged to the controller. Responds with the response frame, or with `None`
+    /// if the request failed or timed out.
     Forward { frame: Bytes, limit: Duration, reply: Reply<Option<Bytes>> },
-    /// Create a topic because a client asked for it.
+    /// Creates those of the named topics that do not exist, and responds with an error code for each name.
     AutoCreate { names: Vec<String>, reply: Reply<Vec<(String, ErrorCode)>> },
-    /// Somebody else's object stands where this registration's next one belongs: its stream is over (R13).
+    /// Reports that the sequenced WAL stream of `broker_epoch` has been fenced: another writer's object occupies the
+    /// key of its next object. The broker obtains a new epoch (R13).
     StreamOver { broker_epoch: BrokerEpoch },
-    /// A log lacks what it held when its last run ended: this registration was taken for a clean return (R3).
+    /// Reports that a log has lost data although `broker_epoch` was registered as a clean restart. The broker registers
+    /// again as an unclean restart (R3).
     LogLost { broker_epoch: BrokerEpoch },
-    /// A fresh producer id.
+    /// Requests an unused producer ID.
     ProducerId { reply: Reply<Result<i64, ErrorCode>> },
-    /// Stop cleanly: tell the controller, then end.
+    /// Performs a controlled shutdown, and responds when it has completed or timed out.
     Stop { reply: Reply<()> },
 }
 
-/// The next place in a broker's gapless stream.
+/// The position of the next object in a broker's sequenced WAL stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RunPlace {
-    /// Number of the bucket that it lies in.
+    /// The index of the bucket that holds the stream.
     pub bucket: u8,
-    /// Which process of the broker writes the stream.
+    /// The registration of the broker that writes the stream.
     pub broker_epoch: BrokerEpoch,
-    /// In whose names it lies.
+    /// The cluster incarnation, which is part of the stream's object keys.
     pub incarnation: Uuid,
-    /// Number of the next object.
+    /// The sequence number of the next object.
     pub first_object: u64,
 }

@@ -1,25 +1,28 @@
-//! What a broker's buckets may confirm alone where topics have `remote.wal.ack=object` (R18), as the probe at the start of the
-//! process finds it. Each of them may be the one that the next registration writes to, so the least of them counts.
+//! Tracks whether the broker's buckets support `remote.wal.ack=object` (R18).
 //!
-//! Path: the probe → the broker's registration, as the level of a feature → the controller, which creates such topics only on brokers
-//! that have it. A store that lets two writers make one object cannot tell a leader from one that was replaced.
+//! That mode needs atomic conditional writes: a store that lets two writers create the same object cannot fence a
+//! deposed leader. The broker probes its buckets at startup. Its next stream may use any of them, so the least capable
+//! bucket determines the result.
+//!
+//! The broker advertises the result as a feature level when it registers. The controller places such topics only on
+//! brokers that have the feature.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI16, Ordering};
 
 use sakia_metadata::store_capability::Confirms;
 
-/// Shared by the probe and the control shard.
+/// The result of the object store probe. Clones share the value between the probe and the control thread.
 #[derive(Clone, Default)]
 pub struct Confirming(Arc<AtomicI16>);
 
 impl Confirming {
-    /// Every bucket was probed.
+    /// Records the result after all buckets have been probed.
     pub fn found(&self, confirms: Confirms) {
         self.0.store(confirms.level(), Ordering::Relaxed);
     }
 
-    /// Level of the feature; 0: the broker does not have it.
+    /// Returns the feature level to advertise, or 0 if the mode is unsupported or the probe has not finished.
     #[must_use]
     pub fn level(&self) -> i16 {
         self.0.load(Ordering::Relaxed)

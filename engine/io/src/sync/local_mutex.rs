@@ -1,14 +1,14 @@
-//! Waiting inside one shard: a bell that wakes whoever waits, and a turn that one task holds at a time.
+//! A fair async mutex for the tasks of one shard, and the broadcast notification that it is built on.
 //!
-//! Both are for the tasks of one log. Neither is `Send`. A dropped wait leaves nothing behind but a waker, which the next
-//! ring takes away; equal wakers are kept once, so dropped waits do not pile up.
+//! Waiting on either type is cancel safe. A dropped wait leaves only its waker behind, which the next notification
+//! removes. Each task's waker is stored once, so dropped waits do not accumulate.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-/// Rings; tasks wait for the next ring after one they have seen.
+/// Wakes every task that is waiting for a change. Each notification increments a version, so that none is missed.
 #[derive(Default)]
 pub struct Bell {
     rings: Cell<u64>,
@@ -16,12 +16,13 @@ pub struct Bell {
 }
 
 impl Bell {
-    /// How often it rang. Read before the condition is looked at, so that no ring in between is missed.
+    /// Returns the number of notifications so far. Read it before checking the condition and pass it to
+    /// [`Self::changed_since`], so that a notification in between is not lost.
     pub fn rings(&self) -> u64 {
         self.rings.get()
     }
 
-    /// Wakes all who wait.
+    /// Wakes all waiting tasks.
     pub fn ring(&self) {
         self.rings.set(self.rings.get() + 1);
         for waker in self.waiting.take() {
@@ -29,7 +30,7 @@ impl Bell {
         }
     }
 
-    /// Ends when it has rung since `seen`.
+    /// Waits until there has been a notification since [`Self::version`] returned `version`.
     pub async fn after(&self, seen: u64) {
         poll_fn(|context| {
             if self.rings.get() != seen {
@@ -45,27 +46,28 @@ impl Bell {
     }
 }
 
-/// Held by one task at a time, across its waits, in the order of asking: a busy writer never keeps the others away.
+/// A mutex that can be held across `.await` points. Tasks acquire it in FIFO order, so a busy task cannot starve the
+/// others. It guards a critical section and contains no data.
 #[derive(Default)]
 pub struct Turn {
     taken: Cell<bool>,
-    /// Numbers of those who wait, oldest first; bounded by the tasks of the log.
+    /// The tickets of the waiting tasks, oldest first. Its length is bounded by the number of tasks that use the mutex.
     queue: RefCell<VecDeque<u64>>,
     next_number: Cell<u64>,
     freed: Bell,
 }
 
-/// Ends the turn when dropped.
+/// Unlocks the mutex when dropped.
 pub struct Taken<'a>(&'a Turn);
 
-/// A place in the queue; given up when dropped.
+/// A task's entry in the wait queue. Dropping it removes the entry.
 struct Waiting<'a> {
     turn: &'a Turn,
     number: u64,
 }
 
 impl Turn {
-    /// Waits until nobody else has the turn and nobody has asked before.
+    /// Waits until the mutex is unlocked and all earlier waiters have acquired it or been cancelled, and then locks it.
     pub async fn take(&self) -> Taken<'_> {
         let number = self.next_number.get();
         self.next_number.set(number + 1);
@@ -86,14 +88,14 @@ impl Turn {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         self.turn.queue.borrow_mut().retain(|number| *number != self.number);
-        // The next in the queue may be first now.
+        // The next waiter may now be at the front of the queue.
         self.turn.freed.ring();
     }
 }
 
 impl Drop for Taken<'_> {
     fn drop(&mut self) {
-        assert!(self.0.taken.replace(false), "a turn ends once");
+        assert!(self.0.taken.replace(false), "the mutex is locked while its guard exists");
         self.0.freed.ring();
     }
 }
@@ -111,18 +113,18 @@ mod tests {
     }
 
     #[test]
-    fn turns_come_in_the_order_of_asking_and_a_dropped_wait_gives_its_place_up() {
+    fn waiters_acquire_in_fifo_order_and_cancelled_waiters_leave_the_queue() {
         let turn = Turn::default();
         let mut first = Box::pin(turn.take());
         let Poll::Ready(taken) = first.as_mut().poll(&mut Context::from_waker(Waker::noop())) else {
-            panic!("it is free")
+            panic!("the mutex is unlocked")
         };
         let mut second = Box::pin(turn.take());
         let mut third = pin!(turn.take());
         assert!(!is_ready(second.as_mut()) && !is_ready(third.as_mut()));
         drop(taken);
         let mut late = pin!(turn.take());
-        assert!(!is_ready(late.as_mut()), "who comes late does not overtake");
+        assert!(!is_ready(late.as_mut()), "a new waiter must not overtake earlier ones");
         assert!(!is_ready(third.as_mut()));
         drop(second);
         assert!(is_ready(third.as_mut()));

@@ -1,12 +1,13 @@
-//! A latched wake-up between two tasks of one shard.
-//!
-//! Invariant: a `wake` before or during `wait` is never lost; several wakes before one wait count once.
+//! A notification from one task of a shard to another, similar to Tokio's `Notify`.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-/// The latch. One task waits.
+/// Wakes a single waiting task.
+///
+/// A notification that arrives while no task is waiting is stored, so it is never lost. Several notifications before
+/// one wait count as one. At most one task may wait at a time.
 #[derive(Default)]
 pub struct Wake {
     raised: Cell<bool>,
@@ -14,7 +15,7 @@ pub struct Wake {
 }
 
 impl Wake {
-    /// Lets the waiting task go on.
+    /// Wakes the waiting task, or makes the next call of [`Self::wait`] return immediately.
     pub fn wake(&self) {
         self.raised.set(true);
         if let Some(waker) = self.waiting.borrow_mut().take() {
@@ -22,7 +23,7 @@ impl Wake {
         }
     }
 
-    /// Waits for the next wake.
+    /// Waits for a notification and consumes it. This method is cancel safe.
     pub async fn wait(&self) {
         poll_fn(|cx| {
             if self.raised.replace(false) {

@@ -1,7 +1,7 @@
-//! A bounded queue between two tasks of one shard.
+//! A bounded FIFO queue between two tasks of one shard.
 //!
-//! Invariant: items leave in the order they came; `push` waits while the queue is full, `pop` while it is empty.
-//! A dropped `push` or `pop` future leaves the queue as it was.
+//! `push` waits while the queue is full, and `pop` waits while it is empty. Dropping a pending `push` or `pop` future
+//! leaves the queue unchanged.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -15,37 +15,40 @@ struct State<T> {
     popper: Option<Waker>,
 }
 
-/// The queue. One task pushes, one task pops.
+/// A bounded queue with a single producer task and a single consumer task.
 pub struct Queue<T> {
     bound: usize,
     state: RefCell<State<T>>,
 }
 
 impl<T> Queue<T> {
-    /// A queue that holds at most `bound` items.
+    /// Creates a queue that holds at most `capacity` items.
+    ///
+    /// # Panics
+    /// If `capacity` is zero.
     #[must_use]
     pub fn new(bound: usize) -> Self {
-        assert!(bound > 0, "a queue of no items never moves");
+        assert!(bound > 0, "queue capacity must be positive");
         let state = State { items: VecDeque::new(), closed: false, pusher: None, popper: None };
         Self { bound, state: RefCell::new(state) }
     }
 
-    /// Puts an item at the end, waiting for room. Gives it back if the queue is closed.
+    /// Appends an item, waiting while the queue is full.
     ///
     /// # Errors
-    /// The item, when nobody will take it.
+    /// Returns the item if the queue is closed.
     pub async fn push(&self, item: T) -> Result<(), T> {
         let mut item = Some(item);
         poll_fn(|cx| {
             let mut state = self.state.borrow_mut();
             if state.closed {
-                return Poll::Ready(Err(item.take().expect("an item is handed back once")));
+                return Poll::Ready(Err(item.take().expect("the future is not polled after completion")));
             }
             if state.items.len() >= self.bound {
                 state.pusher = Some(cx.waker().clone());
                 return Poll::Pending;
             }
-            state.items.push_back(item.take().expect("an item is pushed once"));
+            state.items.push_back(item.take().expect("the future is not polled after completion"));
             if let Some(waker) = state.popper.take() {
                 waker.wake();
             }
@@ -54,7 +57,7 @@ impl<T> Queue<T> {
         .await
     }
 
-    /// Takes the first item; `None` once the queue is closed and empty.
+    /// Removes the oldest item, waiting while the queue is empty. Returns `None` once the queue is closed and empty.
     pub async fn pop(&self) -> Option<T> {
         poll_fn(|cx| {
             let mut state = self.state.borrow_mut();
@@ -73,7 +76,7 @@ impl<T> Queue<T> {
         .await
     }
 
-    /// No more items come; what is queued can still be taken.
+    /// Closes the queue, so that further pushes fail. Items that are already queued can still be popped.
     pub fn close(&self) {
         let mut state = self.state.borrow_mut();
         state.closed = true;

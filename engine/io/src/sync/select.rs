@@ -1,21 +1,22 @@
-//! Waits for the first of two futures. Both are polled in order, so the outcome is the same under a seed.
-//!
-//! The other future is dropped: use it only with futures that lose nothing when dropped.
+//! Waits for the first of two futures to complete. They are polled in a fixed order, which keeps simulations
+//! deterministic.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::task::Poll;
 
-/// Which one was first.
+/// The output of the future that completed first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Either<L, R> {
-    /// The first argument.
+    /// The output of the first argument of [`either`].
     Left(L),
-    /// The second argument.
+    /// The output of the second argument of [`either`].
     Right(R),
 }
 
-/// The first of two futures to be ready; the left one if both are.
+/// Returns the output of whichever future completes first, preferring `left` if both are ready.
+///
+/// The other future is dropped, so both must be cancel safe.
 pub async fn either<L: Future, R: Future>(left: L, right: R) -> Either<L::Output, R::Output> {
     let (mut left, mut right) = (pin!(left), pin!(right));
     poll_fn(|cx| {

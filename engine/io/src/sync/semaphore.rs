@@ -1,9 +1,10 @@
-//! Room that the tasks of a shard share: they take some, wait in line where there is none, and give it back.
+//! A fair counting semaphore for the tasks of one shard.
 //!
-//! Used for bytes of answers that clients have not read yet, for reads of cold segments, and for requests that rest.
+//! It limits concurrency, for example of cold segment reads, and memory, for example the bytes of responses that
+//! clients have not read yet.
 //!
-//! Invariant: nobody overtakes who waits, so that one who wants much is not passed by for ever. What is held ends with its
-//! [`Held`], whichever way the task that holds it ends.
+//! Waiters are served in FIFO order, so small requests cannot starve a large one. A [`Permit`] releases its units when
+//! it is dropped, even if its task is cancelled.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,11 +12,11 @@ use std::rc::Rc;
 
 use crate::Signal;
 
-/// Of what is left, one taker gets at most this part: the more is held, the less each further one gets, and slow ones
-/// cannot take everything.
+/// An acquisition receives at most the available units divided by this, unless its minimum is larger. Grants shrink as
+/// the semaphore fills up, so a few slow holders cannot exhaust it.
 const PART_OF_THE_REST: usize = 4;
 
-/// Room of one shard.
+/// A counting semaphore whose permits hold a variable number of units.
 pub struct Room {
     size: usize,
     state: RefCell<State>,
@@ -24,29 +25,31 @@ pub struct Room {
 #[derive(Default)]
 struct State {
     taken: usize,
-    /// Who waits, in order. One that gave up is passed over.
+    /// The waiting tasks, oldest first. A cancelled task removes itself.
     line: VecDeque<Rc<Place>>,
 }
 
-/// A place in the line.
+/// A task in the wait queue.
 struct Place {
     turn: Signal,
 }
 
 impl Room {
-    /// Room for `size`.
+    /// Creates a semaphore with `capacity` units.
     #[must_use]
     pub fn new(size: usize) -> Rc<Self> {
         Rc::new(Self { size, state: RefCell::default() })
     }
 
-    /// One of as many as there is room for.
+    /// Acquires exactly one unit, waiting until it is available.
     pub async fn take_one(self: &Rc<Self>) -> Held {
         self.take(1, 1).await
     }
 
-    /// Up to `wanted`, and no less than `least` of it: less than was wanted when little is left. Waits while not even that
-    /// is left, or others wait already. A future dropped midway holds nothing and leaves the line.
+    /// Acquires between `min_units` and `max_units`. The grant is smaller than `max_units` when few units are
+    /// available. The minimum is capped at `max_units` and at the capacity.
+    ///
+    /// Waits while less than the minimum is available or earlier tasks are waiting. This method is cancel safe.
     pub async fn take(self: &Rc<Self>, wanted: usize, least: usize) -> Held {
         let least = least.min(wanted).min(self.size);
         let mut waiting = None;
@@ -75,20 +78,21 @@ impl Room {
         Some(Held { room: self.clone(), amount })
     }
 
-    /// Nothing yet, for somebody who must go on although there is no room; what it then uses is counted by [`Held::settle`].
+    /// Returns a permit of zero units without waiting, for a caller that must proceed even if the semaphore is
+    /// exhausted. The caller accounts for its usage with [`Permit::resize`].
     pub fn beyond(self: &Rc<Self>) -> Held {
         Held { room: self.clone(), amount: 0 }
     }
 
-    /// Which part of it nobody holds, 0 to 1.
+    /// Returns the fraction of the capacity that is available, from 0 to 1.
     #[must_use]
     pub fn free(&self) -> f64 {
-        #[expect(clippy::cast_precision_loss, reason = "a share")]
+        #[expect(clippy::cast_precision_loss, reason = "an approximate ratio is sufficient")]
         let taken = self.state.borrow().taken as f64 / self.size as f64;
         (1.0 - taken).max(0.0)
     }
 
-    /// Whether somebody waits for room.
+    /// Returns whether any task is waiting to acquire units.
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         !self.state.borrow().line.is_empty()
@@ -101,7 +105,7 @@ impl Room {
     }
 }
 
-/// Somebody in the line; leaves it when dropped.
+/// Removes its waiter from the queue when dropped.
 struct Waiting {
     room: Rc<Room>,
     place: Rc<Place>,
@@ -118,26 +122,27 @@ impl Waiting {
 impl Drop for Waiting {
     fn drop(&mut self) {
         self.room.state.borrow_mut().line.retain(|place| !Rc::ptr_eq(place, &self.place));
-        // Served or not: what is left may be enough for the next one.
+        // Whether this waiter succeeded or was cancelled, enough units may be available for the next one.
         self.room.wake_first();
     }
 }
 
-/// Room that is held until this is dropped.
-#[must_use = "dropped, it is given back"]
+/// Units of a [`Semaphore`], which are released when the permit is dropped.
+#[must_use = "dropping the permit releases it"]
 pub struct Held {
     room: Rc<Room>,
     amount: usize,
 }
 
 impl Held {
-    /// How much.
+    /// Returns the number of units that this permit holds.
     #[must_use]
     pub fn amount(&self) -> usize {
         self.amount
     }
 
-    /// From now on it is what is really used. More than was taken is counted too, even beyond the room.
+    /// Changes the permit to hold `used` units. This never waits, so growing a permit can exceed the semaphore's
+    /// capacity.
     pub fn settle(&mut self, used: usize) {
         {
             let mut state = self.room.state.borrow_mut();
@@ -147,7 +152,7 @@ impl Held {
         self.room.wake_first();
     }
 
-    /// Whether somebody waits for this room.
+    /// Returns whether any task is waiting on this permit's semaphore.
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         self.room.is_wanted()
@@ -180,25 +185,25 @@ mod tests {
     }
 
     #[test]
-    fn the_less_is_left_the_less_a_taker_gets_and_never_less_than_it_needs() {
+    fn grants_shrink_with_availability_but_never_fall_below_the_minimum() {
         let room = Room::new(800);
         let first = now(room.take(500, 10)).unwrap();
-        assert_eq!(first.amount(), 200, "a quarter");
+        assert_eq!(first.amount(), 200, "a grant is a quarter of the available units");
         let second = now(room.take(5, 10)).unwrap();
-        assert_eq!(second.amount(), 5, "no more than it wanted");
+        assert_eq!(second.amount(), 5, "a grant never exceeds the requested maximum");
         let mut held = vec![first, second];
         while let Some(more) = now(room.take(500, 10)) {
             assert!(more.amount() >= 10);
             held.push(more);
         }
         let taken: usize = held.iter().map(Held::amount).sum();
-        assert!((791..=800).contains(&taken), "{taken} of 800");
+        assert!((791..=800).contains(&taken), "{taken} of 800 units are acquired");
         drop(held);
-        assert_eq!(now(room.take(500, 10)).unwrap().amount(), 200, "all of it came back");
+        assert_eq!(now(room.take(500, 10)).unwrap().amount(), 200, "all units were released");
     }
 
     #[test]
-    fn nobody_overtakes_and_who_gives_up_lets_the_next_one_pass() {
+    fn waiters_are_served_in_fifo_order_and_cancellation_unblocks_the_next() {
         let room = Room::new(10);
         let all = now(room.take(10, 10)).unwrap();
         let mut large = Box::pin(room.take(8, 8));
@@ -207,22 +212,22 @@ mod tests {
         assert!(all.is_wanted());
         let mut all = all;
         all.settle(5);
-        assert!(poll(small.as_mut()).is_none(), "the large one was there first");
+        assert!(poll(small.as_mut()).is_none(), "the large request is ahead in the queue");
         drop(large);
-        let held = poll(small.as_mut()).expect("it is the first now");
+        let held = poll(small.as_mut()).expect("the small request is now first in the queue");
         assert!(!room.is_wanted());
         drop((all, held));
         assert_eq!(now(room.take(10, 10)).unwrap().amount(), 10);
     }
 
     #[test]
-    fn what_is_used_beyond_the_room_is_counted() {
+    fn usage_above_the_capacity_is_counted() {
         let room = Room::new(10);
         let all = now(room.take(10, 10)).unwrap();
         let mut beyond = room.beyond();
         beyond.settle(7);
         drop(all);
-        assert!(now(room.take(4, 4)).is_none(), "three are left");
+        assert!(now(room.take(4, 4)).is_none(), "only three units are available");
         drop(beyond);
         assert!(now(room.take(4, 4)).is_some());
     }
