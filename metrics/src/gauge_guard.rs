@@ -2,11 +2,11 @@
 
 use crate::Gauge;
 
-/// Counts one request that waits, until it is dropped.
+/// Adds 1 to a gauge for as long as the guard exists.
 pub struct Waits(Gauge);
 
 impl Waits {
-    /// Begins.
+    /// Increments `gauge`. Dropping the guard decrements it.
     #[must_use]
     pub fn new(gauge: &Gauge) -> Self {
         gauge.add(1);

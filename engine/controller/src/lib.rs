@@ -10,9 +10,12 @@
 //! Voters communicate through the `peers` transport. `voters` validates each message, `voter_directories` detects lost
 //! disks, `snapshot_transfer` splits snapshots into chunks, and `voting` handles incoming messages.
 //!
+//! `server` is the controller process with its request handlers. `change_log` logs the changes that operators look for.
+//!
 //! Only this crate depends on openraft, and its public API exposes no openraft type.
 
 pub mod apply;
+mod change_log;
 pub mod command;
 mod controller;
 mod election;

@@ -22,6 +22,7 @@ use sakia_metadata::image::Image;
 use sakia_protocol::ids::MetadataIndex;
 
 use crate::apply::{Decision, decide_proposal};
+use crate::change_log::log_changes;
 use crate::command::Proposal;
 use crate::election::is_unclean;
 use crate::error::CommandError;
@@ -94,7 +95,7 @@ impl StateMachine {
         self.machine.borrow().applied
     }
 
-    /// Starts counting elections and logging unclean ones.
+    /// Starts counting elections and logging changes to brokers, leaders and ISRs.
     pub(crate) fn watch_elections(&self) {
         self.machine.borrow_mut().elections.get_or_insert_default();
     }
@@ -147,6 +148,7 @@ impl Machine {
                 if let Some(elections) = &mut self.elections {
                     let took = u64::try_from(wall_clock_ms() - proposal.wall_clock_ms).unwrap_or(0);
                     elections.add(&self.image, &decision.events, Duration::from_millis(took));
+                    log_changes(&self.image, index, &decision.events);
                 }
                 let image = Arc::make_mut(&mut self.image);
                 for event in &decision.events {

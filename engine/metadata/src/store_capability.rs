@@ -1,21 +1,24 @@
-//! TODO
+//! Describes whether a broker's object stores can acknowledge writes with `remote.wal.ack=object` (R18).
+//!
+//! A broker probes its stores at startup and reports the result as a feature level in its registration. The controller
+//! assigns such topics only to brokers with a sufficient level.
 
-/// Name of the feature.
+/// The name of the feature in a broker's registration.
 pub const CONFIRMING_FEATURE: &str = "sakia.gapless";
 
-/// What buckets may confirm.
+/// The topics for which a broker's object stores can acknowledge writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Confirms {
-    /// Nothing: it does not create atomically, or that is not known yet.
+    /// None, because a store does not support conditional writes or has not been probed yet.
     Nothing,
-    /// Topics of several replicas: one lies in a single zone, and may be lost with it.
+    /// Only topics with more than one replica, because a store is in a single zone and could be lost with it.
     WithReplicas,
-    /// Any topic.
+    /// All topics.
     Alone,
 }
 
 impl Confirms {
-    /// The level of the feature that says so.
+    /// Returns the feature level that represents this capability.
     #[must_use]
     pub fn level(self) -> i16 {
         match self {
@@ -26,7 +29,7 @@ impl Confirms {
     }
 }
 
-/// The level that a topic of so many replicas needs of each broker that holds it.
+/// Returns the feature level that each broker needs to host a topic with the given replication factor.
 #[must_use]
 pub fn level_needed(replicas: usize) -> i16 {
     if replicas > 1 { Confirms::WithReplicas.level() } else { Confirms::Alone.level() }

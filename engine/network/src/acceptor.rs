@@ -8,7 +8,8 @@ use std::time::Duration;
 use sakia_io::{Class, Listener, Stream, sleep, spawn};
 use tracing::warn;
 
-use crate::connection::{ConnectionLimits, Dispatch, LineLimit, serve};
+use crate::close_log::CloseLog;
+use crate::connection::{ConnectionLimits, Dispatch, serve};
 use crate::metrics::SocketCounters;
 
 /// The delay after a failed accept, which keeps a persistent error from occupying the shard.
@@ -32,7 +33,7 @@ pub struct AcceptorConfig {
 pub struct Acceptor<H> {
     handler: Rc<H>,
     config: AcceptorConfig,
-    close_log: Rc<LineLimit>,
+    close_log: Rc<CloseLog>,
 }
 
 impl<H: Dispatch> Acceptor<H> {
@@ -60,7 +61,7 @@ impl<H: Dispatch> Acceptor<H> {
         let config = &self.config;
         if config.open_connections.fetch_add(1, Ordering::Relaxed) >= config.max_connections {
             config.open_connections.fetch_sub(1, Ordering::Relaxed);
-            self.close_log.warn(stream.peer(), "max.connections is reached");
+            self.close_log.warn(stream.peer(), "the connection limit (max.connections on a broker) is reached");
             return;
         }
         if let Some(metrics) = &config.metrics {

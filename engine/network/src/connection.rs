@@ -1,15 +1,12 @@
-//! One connection: frames in, answers out, in order.
+//! Serves one connection: reads requests and writes their responses in request order.
 //!
-//! Path: from the listener over `frames` to a `Dispatch` (the API of a broker or of a controller).
+//! The [`RequestHandler`] *starts* each request before the next one is read. Work that must happen in request order,
+//! such as passing produced batches to their shards, happens in that step. A separate writer task then awaits the
+//! response, so a later produce request can proceed while an earlier one waits for replication.
 //!
-//! A request is *started* before the next one is read: what must happen in request order (handing batches to their
-//! shards) happens there. Its answer is awaited by the writing task, so a later produce request is already under way
-//! while an earlier one waits for its replicas. Answers leave in the order of the requests.
-//!
-//! Invariant: a bad frame closes only its connection.
+//! A malformed frame closes only its own connection.
 
 mod frames;
-mod lines;
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -31,66 +28,71 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::Reader;
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader};
 
+use crate::close_log::CloseLog;
 use crate::remote_read_throttle::RightOfWay;
 use frames::Frames;
 pub(crate) use frames::make_room;
-pub(crate) use lines::LineLimit;
 
-/// A client that does not take one such step for this long is closed when others wait for the room it holds. Without
-/// others it has `connections.max.idle.ms`, as in Kafka: a consumer may be busy with what it has.
+/// A client that accepts no chunk of a response for this long is disconnected if other requests are waiting for the
+/// memory that the response holds. Otherwise the limit is `connections.max.idle.ms`, as in Kafka, because a consumer
+/// may be busy processing earlier records.
 const SEND_STALL_MAX: Duration = Duration::from_secs(30);
 
-/// The same for old records. The shard does nothing else while the kernel copies them, so new records wait this long at each of their hops.
+/// The chunk size for responses read from tiered storage. The shard does nothing else while the kernel copies a chunk,
+/// so this bounds the delay that such responses add to produce and replication traffic.
 const COLD_SEND_STEP_BYTES: usize = 64 << 10;
 
-/// Bytes of an answer to a consumer that are handed to its socket at once.
+/// The number of bytes of a consumer's fetch response that are passed to the socket at once.
 const SEND_STEP_BYTES: usize = 256 << 10;
 
-/// How long answers under way may take once a peer has sent something we refuse. Then the connection is closed without
-/// them: a waiting fetch must not keep it.
+/// How long earlier requests have to complete after the peer has sent an invalid one. The connection is then closed
+/// without their responses, so that a delayed fetch cannot keep it open.
 const LAST_ANSWERS_WAIT: Duration = Duration::from_millis(500);
 
-/// Bytes of these requests; a larger one is started alone. At it: the next one waits, and nothing behind it is read.
+/// The maximum total size of a connection's in-flight requests. At the limit, reading pauses. A larger request is
+/// processed on its own.
 const REQUESTS_IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 
-/// Requests of one connection that are started and not answered. At the bound reading pauses (back-pressure by TCP).
+/// The maximum number of in-flight requests per connection. At the limit, reading pauses, which applies TCP
+/// backpressure.
 const REQUESTS_IN_FLIGHT_MAX: usize = 32;
 
-/// A boxed future of this shard.
+/// A boxed future that stays on the current shard.
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// One request as it came.
+/// A request whose header has been decoded.
 pub struct Request {
-    /// Which request.
+    /// The request type.
     pub api_key: ApiKey,
-    /// In which version; not yet known to be one we serve.
+    /// The request version, which has not been checked against the supported versions.
     pub api_version: i16,
-    /// Comes back in the answer.
+    /// The ID that the response must echo.
     pub correlation_id: i32,
-    /// Who the client says it is.
+    /// The client ID from the request header.
     pub client_id: Option<String>,
-    /// The frame after its length: header and body.
+    /// The header and body, without the length prefix.
     pub frame: Bytes,
-    /// Where the body starts in `frame`.
+    /// The position of the body in `frame`.
     pub body_start: usize,
     /// The client's address.
     pub peer: SocketAddr,
-    /// Number of this connection: grows with every connection of the broker.
+    /// The ID of the connection. A later connection to the same process always has a greater ID.
     pub session: u64,
-    /// Raised when a later request of the same connection has arrived.
+    /// Raised when the next request arrives on the same connection.
     pub successor: Signal,
-    /// What is learnt of it on the way to its answer.
+    /// The statistics that the handler collects while it processes the request.
     pub notes: Rc<Notes>,
 }
 
 impl Request {
-    /// The body.
+    /// Returns the request body.
     #[must_use]
     pub fn body(&self) -> Bytes {
         self.frame.slice(self.body_start..)
     }
 
-    /// Waits for others: replicas, new records, a group. That time is told apart from work.
+    /// Awaits an external event, such as replication, new records or a rebalance, and counts the wait as remote time in
+    /// the request metrics.
     pub async fn wait_for<T>(&self, others: impl Future<Output = T>) -> T {
         let begun = now();
         let output = others.await;
@@ -99,7 +101,7 @@ impl Request {
     }
 }
 
-/// What is learnt of a request before it is answered, for whoever counts.
+/// Statistics that are collected while a request is processed and reported in [`CompletedRequest`].
 #[derive(Default)]
 pub struct Notes {
     waited: Cell<Duration>,
@@ -108,12 +110,12 @@ pub struct Notes {
 }
 
 impl Notes {
-    /// A replica sent it.
+    /// Marks the request as coming from a follower.
     pub fn replica(&self) {
         self.is_of_replica.set(true);
     }
 
-    /// The answer holds this code.
+    /// Counts an error code in the response. `NONE` is ignored.
     pub fn error(&self, code: i16) {
         if code != ErrorCode::None.code() {
             *self.errors.borrow_mut().entry(ErrorCode::from_wire(code)).or_default() += 1;
@@ -121,28 +123,29 @@ impl Notes {
     }
 }
 
-/// What goes back.
+/// The outcome of a request.
 pub enum Response {
-    /// A whole frame (with its length), in pieces.
+    /// A complete frame, including its length prefix, as a list of buffers.
     Pieces(Vec<Bytes>),
-    /// The same, with the room that its bytes take until they are sent.
+    /// A complete frame that holds a memory permit until it has been sent. It is sent in chunks.
     Roomy(Vec<Bytes>, Held, Heat),
-    /// Nothing: the request asked for no answer.
+    /// No response is sent, as for a produce request with `acks=0`.
     Silent,
-    /// Nothing any more: the connection is closed, with this reason in the log.
+    /// The connection is closed, and the reason is logged.
     Close(String),
 }
 
-/// What the reader of some records cares for.
+/// The priority at which a fetch response is sent.
 pub enum Heat {
-    /// They are new: how soon they come.
+    /// The records come from the local log, and latency matters.
     Hot,
-    /// They are from the slow store: how many come. They are sent in small steps, and all other work of the shard goes between.
+    /// The records come from tiered storage, and only throughput matters. They are sent in small chunks, and the
+    /// shard's other work runs between chunks.
     Cold(Rc<RightOfWay>),
 }
 
 impl Response {
-    /// Bytes that are sent.
+    /// Returns the number of bytes to send.
     fn length(&self) -> usize {
         match self {
             Self::Pieces(pieces) | Self::Roomy(pieces, ..) => pieces.iter().map(Bytes::len).sum(),
@@ -151,100 +154,104 @@ impl Response {
     }
 }
 
-/// Something that answers requests.
+/// Handles the requests of a listener.
 pub trait Dispatch: 'static {
     /// State that the handler keeps between the requests of one connection.
     type ConnectionState: Default;
 
-    /// Starts a request: does what must be done in request order, and gives the future of its answer.
+    /// Starts a request. The outer future does the work that must happen in request order, and the inner future
+    /// produces the response.
     fn start(self: Rc<Self>, request: Request, state: &Self::ConnectionState) -> LocalFuture<LocalFuture<Response>>;
 
-    /// A request was answered, its answer sent: for whoever counts.
+    /// Called after a response has been sent, to record metrics.
     fn answered(&self, _answered: &Answered) {}
 
-    /// An answer waits for its turn until this is dropped: for whoever counts.
+    /// Returns a guard that the connection holds while a request is queued behind earlier responses.
     fn in_line(&self) -> Option<Waits> {
         None
     }
 
-    /// A connection is closed because of what it sent: for whoever counts.
+    /// Called when a connection is closed because of the peer's behavior, to record metrics.
     fn refused(&self) {}
 }
 
-/// A request whose answer was sent.
+/// The measurements of a request whose response has been sent.
 pub struct Answered {
-    /// Which.
+    /// The request type.
     pub request: ApiKey,
-    /// Whether a replica sent it.
+    /// Whether the request came from a follower.
     pub is_of_replica: bool,
-    /// From its arrival to the end of its answer.
+    /// The time from the arrival of the request until the response was sent.
     pub took: Duration,
-    /// Of that, since earlier requests of its connection were answered: what is neither of the next two.
+    /// The processing time. It excludes the wait for earlier requests on the connection, the remote time and the send
+    /// time.
     pub local: Duration,
-    /// Waits for others.
+    /// The time spent in [`Request::wait_for`].
     pub remote: Duration,
-    /// Sending.
+    /// The time spent sending the response.
     pub sending: Duration,
-    /// Errors in its answer, with their number.
+    /// The number of occurrences of each error code in the response.
     pub errors: BTreeMap<ErrorCode, u64>,
-    /// Length of its frame.
+    /// The size of the request frame.
     pub received_bytes: u64,
-    /// Length of its answer's.
+    /// The size of the response frame.
     pub sent_bytes: u64,
 }
 
-/// A request that was started and not answered.
+/// A request that has been started and whose response has not been sent.
 struct Started {
     request: ApiKey,
     bytes: usize,
     arrived: Moment,
     notes: Rc<Notes>,
     in_line: Option<Waits>,
-    /// What its frame takes of the room of the connection.
+    /// The request's share of the connection's in-flight byte limit.
     held: Held,
     answer: LocalFuture<Response>,
 }
 
-/// The answers of one connection.
+/// The state that a connection's reader and writer share.
 struct Answers {
-    /// Of requests that were started, in their order.
+    /// The in-flight requests, in request order.
     started: Queue<Started>,
-    /// When the peer last took one, or a part of one.
+    /// When the peer last accepted a response or a chunk of one.
     taken: Cell<Moment>,
 }
 
-/// Bounds of one connection.
+/// The limits of one connection.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
-    /// Largest frame.
+    /// The maximum size of a request frame.
     pub request_bytes_max: usize,
-    /// Silence after which the connection is closed.
+    /// How long the connection may be idle before it is closed.
     pub idle_max: Duration,
 }
 
-/// Why a connection ends.
+/// The reason that reading from a connection stopped.
 enum Ended {
-    /// The peer closed it, or the system did: nothing to say.
+    /// The connection was closed, failed or timed out. This is not logged.
     Gone,
-    /// The peer sent something we refuse.
+    /// The peer sent invalid data.
     Bad(String),
 }
 
-/// Serves a connection until it ends: the peer leaves, sends something we refuse, takes no answers, or is told to go.
+/// Serves a connection until the peer disconnects, sends an invalid request or stops reading responses, or until the
+/// handler returns [`Response::Close`].
 pub(crate) async fn serve(
     stream: Stream,
     session: u64,
     dispatch: Rc<impl Dispatch>,
     limits: ConnectionLimits,
-    lines: Rc<LineLimit>,
+    lines: Rc<CloseLog>,
 ) {
     let peer = stream.peer();
     let answers = Rc::new(Answers { started: Queue::new(REQUESTS_IN_FLIGHT_MAX), taken: Cell::new(now()) });
     let mut writer = spawn(Class::Foreground, write_answers(stream.clone(), answers.clone(), dispatch.clone(), limits));
     let reader = read_requests(&stream, peer, session, &dispatch, limits, &answers);
-    // Whichever side ends is the end of both: a peer that was told to go and stays would keep its connection otherwise.
+    // When either half ends, the other is stopped too. Otherwise a peer could keep a connection that the handler
+    // closed.
     let refused = match either(reader, &mut writer).await {
-        // The peer is gone: answers under way have no reader.
+        // The peer is gone, so pending responses are discarded.
         Either::Left(Ended::Gone) => None,
         Either::Left(Ended::Bad(reason)) => {
             answers.started.close();
@@ -283,13 +290,13 @@ async fn read_requests<H: Dispatch>(
         let arrived = now();
         let request = match parse(frame, peer, session, successor.clone()) {
             Ok(request) => request,
-            Err(reason) => return Ended::Bad(reason),
+            Err(end) => return end,
         };
         let (key, bytes, notes) = (request.api_key, LENGTH_BYTES + request.frame.len(), request.notes.clone());
         let Ok(held) = timeout(limits.idle_max, room.take(bytes, bytes)).await else { return Ended::Gone };
         let answer = dispatch.clone().start(request, &state).await;
         let started = Started { request: key, bytes, arrived, notes, in_line: dispatch.in_line(), held, answer };
-        // A full queue is a peer that takes no answers; it may be as silent as one that sends nothing.
+        // A full queue means that the peer is not reading its responses, so the idle timeout applies here too.
         match timeout(limits.idle_max, answers.started.push(started)).await {
             Ok(Ok(())) => {}
             _ => return Ended::Gone,
@@ -297,9 +304,10 @@ async fn read_requests<H: Dispatch>(
     }
 }
 
-fn parse(frame: Bytes, peer: SocketAddr, session: u64, successor: Signal) -> Result<Request, String> {
+fn parse(frame: Bytes, peer: SocketAddr, session: u64, successor: Signal) -> Result<Request, Ended> {
     let mut reader = Reader::new(&frame);
-    let header = RequestHeader::decode(&mut reader).map_err(|error| format!("bad request header: {error}"))?;
+    let header =
+        RequestHeader::decode(&mut reader).map_err(|error| Ended::Bad(format!("invalid request header: {error}")))?;
     Ok(Request {
         api_key: header.api_key,
         api_version: header.api_version,
@@ -314,7 +322,7 @@ fn parse(frame: Bytes, peer: SocketAddr, session: u64, successor: Signal) -> Res
     })
 }
 
-/// Sends answers in order; gives the reason when one of them closes the connection.
+/// Sends responses in request order. Returns the reason if the connection must be closed with a log message.
 async fn write_answers(
     stream: Stream,
     answers: Rc<Answers>,
@@ -339,7 +347,7 @@ async fn write_answers(
                     Sent::Whole => {}
                     Sent::Failed => return None,
                     Sent::Stalled(stalled) => {
-                        return Some(format!("it took nothing of its answer for {} s", stalled.as_secs()));
+                        return Some(format!("the client did not read its response for {} s", stalled.as_secs()));
                     }
                 }
             }
@@ -355,24 +363,26 @@ async fn write_answers(
             remote,
             sending: sent - ready,
             errors: notes.errors.take(),
-            received_bytes: u64::try_from(bytes).expect("usize fits u64"),
-            sent_bytes: u64::try_from(length).expect("usize fits u64"),
+            received_bytes: u64::try_from(bytes).expect("usize fits in u64"),
+            sent_bytes: u64::try_from(length).expect("usize fits in u64"),
         });
         free_since = sent;
     }
     None
 }
 
-/// How sending an answer ended.
+/// The outcome of sending a response.
 enum Sent {
     Whole,
     Failed,
-    /// The client took nothing for this long.
+    /// The client accepted no data for this long.
     Stalled(Duration),
 }
 
-/// Sends an answer that holds room. A client that takes nothing is given up: at once after `SEND_STALL_MAX` when others wait
-/// for that room. A send that is given up leaves the connection of no use; it is closed.
+/// Sends a response that holds a memory permit, one chunk at a time.
+///
+/// The send is abandoned if the client accepts no chunk for the idle timeout, or for `SEND_STALL_TIMEOUT` while other
+/// requests wait for the memory. The stream is then in the middle of a frame, so the caller must close it.
 async fn send_in_steps(
     stream: &Stream,
     (pieces, heat): (Vec<Bytes>, Heat),
@@ -410,7 +420,7 @@ async fn send_in_steps(
     Sent::Whole
 }
 
-/// The pieces, cut and gathered to steps of at most `step_bytes`.
+/// Splits and merges buffers into chunks of at most `chunk_bytes`, without copying.
 fn steps(pieces: Vec<Bytes>, step_bytes: usize) -> impl Iterator<Item = Vec<Bytes>> {
     let mut pieces = pieces.into_iter();
     let mut rest = Bytes::new();
@@ -439,7 +449,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers every request with this many bytes.
+    /// A handler that responds to every request with this many bytes.
     struct Large(usize);
 
     impl Dispatch for Large {
@@ -453,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_takes_a_large_answer_slowly_is_not_silent() {
+    fn client_that_reads_a_large_response_slowly_is_not_idle() {
         const LENGTH: usize = 8 << 20;
         let world = World::new(1);
         let (broker, consumer) = (world.machine("broker"), world.machine("consumer"));
@@ -472,7 +482,7 @@ mod tests {
                     Ok(count) => taken += count,
                 }
             }
-            // And then nothing more: it is silent from now on.
+            // The client now sends nothing, so the idle timeout closes the connection.
             let end = stream.recv(BytesMut::with_capacity(1)).await.0;
             (taken, end.ok())
         };
@@ -481,7 +491,7 @@ mod tests {
         drop(serving);
     }
 
-    /// Takes 100 s for each answer, and counts the requests that were started.
+    /// A handler that takes 100 s per request and counts the requests that were started.
     struct Slow(Rc<Cell<usize>>);
 
     impl Dispatch for Slow {
@@ -497,7 +507,7 @@ mod tests {
         }
     }
 
-    /// Serves one connection.
+    /// Accepts and serves a single connection.
     async fn serve_one(dispatch: impl Dispatch, idle_max: Duration) {
         let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], 9092))).unwrap();
         let (stream, _) = listener.accept().await.unwrap();
@@ -506,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn large_requests_are_started_only_as_earlier_ones_are_answered() {
+    fn large_requests_start_only_as_earlier_ones_complete() {
         let world = World::new(1);
         let (broker, producer) = (world.machine("broker"), world.machine("producer"));
         let started = Rc::new(Cell::new(0));
@@ -514,7 +524,8 @@ mod tests {
         world.run_for(Duration::from_millis(10));
         let _sending = world.spawn_client(&producer, async {
             let stream = Stream::connect("broker", 9092).await.unwrap();
-            // Zeros are the header of a Produce request. The last is larger than all of the room.
+            // All zeros is a valid Produce request header. The last request exceeds the in-flight byte limit on its
+            // own.
             for len in [2, 2, 2, 6].map(|fifths| REQUESTS_IN_FLIGHT_BYTES_MAX / 5 * fifths) {
                 let frame = [&u32::try_from(len).unwrap().to_be_bytes()[..], &vec![0; len]].concat();
                 stream.send(frame.into()).await.unwrap();
@@ -529,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_the_same_bytes_in_order_and_none_is_too_large() {
+    fn chunks_preserve_the_bytes_and_respect_the_size_limit() {
         let large: Vec<u8> = (0..3 * SEND_STEP_BYTES + 5).map(|n| u8::try_from(n % 251).unwrap()).collect();
         let pieces = vec![Bytes::from_static(b"head"), Bytes::new(), Bytes::from(large), Bytes::from_static(b"tail")];
         let whole = pieces.concat();

@@ -1,12 +1,11 @@
-//! Requests of ours to one Kafka-framed peer: a controller, or another broker.
+//! A client for sending requests to one controller or broker.
 //!
-//! Path: from the control shard, or a replica's fetcher, to the `connection` of the peer. A `Peer` connects when it is
-//! first asked, keeps one connection with several requests in flight, matches answers by correlation id, and connects
-//! again, after a growing pause, when the connection broke. Reading order: this file, then `link` (one connection).
+//! A [`PeerClient`] connects on first use and keeps one connection with several requests in flight. It matches
+//! responses by correlation ID and reconnects with exponential backoff.
 //!
-//! The other side answers the requests of one connection in order: what waits long gets a `Peer` of its own.
-//! Invariant: every request ends within its limit; one that was sent and not answered by then costs the connection,
-//! since no later answer can overtake it.
+//! The server responds in request order, so long-polling requests need their own client. Every request completes within
+//! its timeout. If a request times out after it was sent, the connection is closed, because no later response can
+//! overtake the missing one.
 
 mod link;
 
@@ -18,7 +17,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sakia_io::{
-    Class, Moment, Receiver, Reply, Sender, Stream, half_by_chance, mailbox, now, oneshot, sleep_until, spawn, timeout,
+    Backoff, Class, Moment, Receiver, Reply, Sender, Stream, mailbox, now, oneshot, sleep_until, spawn, timeout,
 };
 use sakia_metrics::Counter;
 use sakia_protocol::api::{ApiKey, Request};
@@ -27,55 +26,55 @@ use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, decode_response_header
 
 use link::Link;
 
-/// Longest answer that a broker takes from a peer.
+/// The maximum size of a response from another broker.
 pub const PEER_ANSWER_BYTES_MAX: usize = 128 << 20;
 
-/// Requests of one peer that are sent and not answered. At the bound further ones wait, within their limits.
+/// The maximum number of in-flight requests per client. Further requests wait, subject to their timeouts.
 pub const IN_FLIGHT_MAX: usize = 64;
 
-/// Requests that wait to be sent. At the bound callers wait, within their limits.
+/// The maximum number of requests that are queued for sending. Further callers wait, subject to their timeouts.
 const WAITING_MAX: usize = 64;
 
-/// How long one attempt to connect may take.
+/// The timeout of one connection attempt.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 
-/// Pause after the first attempt that failed; doubled by each further one.
+/// The backoff after the first failed connection attempt. It doubles with each further failure.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
-/// Longest pause between attempts.
+/// The maximum backoff between connection attempts.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Where a peer is, and how it is spoken to.
+/// The address of a peer and the options for connecting to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerAddress {
-    /// Name or address.
+    /// The host name or IP address.
     pub host: String,
-    /// TCP port.
+    /// The TCP port.
     pub port: u16,
-    /// Who we say we are.
+    /// The client ID to send in request headers.
     pub client_id: String,
-    /// Largest answer; a longer one breaks the connection before memory is taken for it.
+    /// The maximum response size. A larger response closes the connection before any memory is allocated for it.
     pub answer_bytes_max: usize,
 }
 
-/// Why a request has no answer, ordered by what the caller does next.
+/// The reason that a request did not get a valid response.
 #[derive(Debug, thiserror::Error)]
 pub enum RpcError {
-    /// No connection: the request was not sent. Ask again, or elsewhere.
-    #[error("{host}:{port} cannot be reached: {reason}")]
+    /// The request was not sent, so it is safe to retry.
+    #[error("failed to connect to {host}:{port}: {reason}")]
     Unreachable { host: String, port: u16, reason: String },
-    /// The connection broke: the peer may have acted on the request.
-    #[error("the connection to {host}:{port} broke")]
+    /// The connection was lost. The peer may have processed the request.
+    #[error("lost the connection to {host}:{port}")]
     Disconnected { host: String, port: u16 },
-    /// No answer within the limit: the peer may have acted on the request, or still will.
-    #[error("no answer from {host}:{port} within {limit:?}")]
+    /// The request timed out. The peer may have processed it, or may still do so.
+    #[error("no response from {host}:{port} within {limit:?}")]
     TimedOut { host: String, port: u16, limit: Duration },
-    /// The request cannot be written, or the answer not be read.
-    #[error("{host}:{port}: {source}")]
+    /// The request could not be encoded, or the response could not be decoded.
+    #[error("invalid request to or response from {host}:{port}: {source}")]
     Malformed { host: String, port: u16, source: WireError },
 }
 
-/// A body that is sent as it is.
+/// A message body that is already encoded.
 pub struct Opaque(pub Bytes);
 
 impl Encode for Opaque {
@@ -85,36 +84,36 @@ impl Encode for Opaque {
     }
 }
 
-/// One peer. Dropped, it ends its connection after what is waiting was sent.
+/// A client for one peer. When it is dropped, queued requests are still sent before the connection is closed.
 pub struct Peer {
     address: PeerAddress,
     next_correlation_id: Cell<i32>,
     jobs: Sender<Job>,
-    /// Bytes of requests, where somebody counts them.
+    /// An optional counter of the request bytes sent.
     sent_bytes: Option<Counter>,
 }
 
-/// A request on its way.
+/// A request that is queued for sending.
 struct Job {
     correlation_id: i32,
-    /// The whole frame.
+    /// The complete request frame.
     parts: Vec<Bytes>,
     deadline: Moment,
-    /// The frame of the answer with its length.
+    /// Receives the response frame, including its length prefix.
     reply: Reply<Result<BytesMut, Broken>>,
 }
 
-/// How a request failed.
+/// A connection failure, from the point of view of one request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Broken {
-    /// It was not sent.
+    /// The request was not sent.
     Unreachable(String),
-    /// It was sent, or part of it.
+    /// Some or all of the request was sent.
     Disconnected,
 }
 
 impl Peer {
-    /// A peer that is connected to when it is first asked. Its tasks run on this shard, in this class.
+    /// Creates a client that connects on first use. Its tasks run on the current shard in the given scheduling class.
     #[must_use]
     pub fn new(address: PeerAddress, class: Class) -> Self {
         let (jobs, receiver) = mailbox(WAITING_MAX);
@@ -122,31 +121,32 @@ impl Peer {
         Self { address, next_correlation_id: Cell::new(0), jobs, sent_bytes: None }
     }
 
-    /// Counts the bytes of its requests.
+    /// Adds the size of each request to `sent_bytes`, except for forwarded requests.
     #[must_use]
     pub fn counted(self, sent_bytes: Counter) -> Self {
         Self { sent_bytes: Some(sent_bytes), ..self }
     }
 
-    /// Where the peer is.
+    /// Returns the address of the peer.
     #[must_use]
     pub fn address(&self) -> &PeerAddress {
         &self.address
     }
 
-    /// Asks in this version and waits for the answer, at most `limit`. Dropped midway, the request may be sent or not.
+    /// Sends a request and waits up to `limit` for its response. If the future is dropped, the request may or may not
+    /// have been sent.
     ///
     /// # Errors
-    /// See `RpcError`.
+    /// The [`RpcError`] indicates whether the peer may have processed the request.
     pub async fn call<R: Request>(&self, request: &R, version: i16, limit: Duration) -> Result<R::Response, RpcError> {
         let body = self.ask(R::KEY, version, request, limit).await?;
         decode_exact(&body, version).map_err(|error| self.malformed(error))
     }
 
-    /// Asks with a body that only the caller and the peer understand; gives the body of the answer.
+    /// Sends an already encoded request body with version 0 and returns the response body.
     ///
     /// # Errors
-    /// See `RpcError`.
+    /// The [`RpcError`] indicates whether the peer may have processed the request.
     pub async fn call_opaque(&self, key: ApiKey, body: Bytes, limit: Duration) -> Result<Bytes, RpcError> {
         self.ask(key, 0, &Opaque(body), limit).await
     }
@@ -165,12 +165,13 @@ impl Peer {
         Ok(answer.slice(reader.position()..))
     }
 
-    /// Sends somebody else's request as it was received (header and body, without the length) under a correlation id of
-    /// this connection; gives the whole frame of the answer, with its length and the original correlation id.
-    /// Cost: neither request nor answer is copied.
+    /// Forwards a client's request, given as header and body without the length prefix.
+    ///
+    /// The request is sent with a correlation ID of this connection. The returned response frame includes its length
+    /// prefix and has the original correlation ID. Neither the request nor the response is copied.
     ///
     /// # Errors
-    /// See `RpcError`.
+    /// The [`RpcError`] indicates whether the peer may have processed the request.
     pub async fn forward(&self, request: Bytes, limit: Duration) -> Result<Bytes, RpcError> {
         let original = request.get(4..8).ok_or_else(|| self.malformed(WireError::Short))?;
         let original = Bytes::copy_from_slice(original);
@@ -201,7 +202,7 @@ impl Peer {
         }
     }
 
-    /// Numbers of one peer's requests do not repeat before 2^31 of them.
+    /// Returns the next correlation ID. IDs repeat only after 2^31 requests.
     fn draw_correlation_id(&self) -> i32 {
         let id = self.next_correlation_id.get();
         self.next_correlation_id.set(id.checked_add(1).unwrap_or(0));
@@ -213,20 +214,19 @@ impl Peer {
     }
 }
 
-/// Pauses between attempts to connect: doubled each time, half of it by chance.
+/// Delays connection attempts with jittered exponential backoff.
 struct Pauses {
-    next: Duration,
+    delays: Backoff,
     not_before: Option<Moment>,
 }
 
 impl Pauses {
     fn new() -> Self {
-        Self { next: PAUSE_MIN, not_before: None }
+        Self { delays: Backoff::new(PAUSE_MIN, PAUSE_MAX), not_before: None }
     }
 
     fn failed(&mut self) {
-        self.not_before = Some(now() + half_by_chance(self.next));
-        self.next = (self.next * 2).min(PAUSE_MAX);
+        self.not_before = Some(now() + self.delays.next_jittered_delay());
     }
 
     fn connected(&mut self) {
@@ -234,7 +234,7 @@ impl Pauses {
     }
 }
 
-/// Sends jobs in order, over one connection after the other, until the peer is dropped.
+/// Sends queued requests in order, reconnecting as needed, until the client is dropped.
 async fn send_jobs(mut jobs: Receiver<Job>, address: PeerAddress, class: Class) {
     let mut link: Option<Link> = None;
     let mut pauses = Pauses::new();
@@ -246,24 +246,24 @@ async fn send_jobs(mut jobs: Receiver<Job>, address: PeerAddress, class: Class) 
             link = None;
             match connect(&address, &mut pauses, job.deadline, class).await {
                 Ok(connected) => link = Some(connected),
-                Err(reason) => {
-                    let _ = job.reply.send(Err(Broken::Unreachable(reason)));
+                Err(failure) => {
+                    let _ = job.reply.send(Err(failure));
                     continue;
                 }
             }
         }
-        link.as_ref().expect("connected above").send(job).await;
+        link.as_ref().expect("the connection was just established").send(job).await;
     }
     if let Some(link) = link {
         link.drain().await;
     }
 }
 
-async fn connect(address: &PeerAddress, pauses: &mut Pauses, deadline: Moment, class: Class) -> Result<Link, String> {
+async fn connect(address: &PeerAddress, pauses: &mut Pauses, deadline: Moment, class: Class) -> Result<Link, Broken> {
     if let Some(moment) = pauses.not_before {
         if moment >= deadline {
             sleep_until(deadline).await;
-            return Err("it could not be reached a moment ago".to_owned());
+            return Err(Broken::Unreachable("waiting to reconnect after a failed attempt".to_owned()));
         }
         sleep_until(moment).await;
     }
@@ -275,8 +275,8 @@ async fn connect(address: &PeerAddress, pauses: &mut Pauses, deadline: Moment, c
             return Ok(Link::new(stream, address.answer_bytes_max, class));
         }
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "connecting took too long".to_owned(),
+        Err(_) => "the connection attempt timed out".to_owned(),
     };
     pauses.failed();
-    Err(reason)
+    Err(Broken::Unreachable(reason))
 }

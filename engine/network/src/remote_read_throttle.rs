@@ -1,24 +1,27 @@
-//! New records go before old ones: while some pass through a shard, its answers from the slow store rest. Pure.
+//! Throttles fetch responses served from tiered storage while a shard handles produce or replication traffic.
 //!
-//! Path: the shard's inbox claims it at each hop of a batch → `connection` looks before each step of a cold answer.
-//! A batch comes by several times in quick succession (appended, written, fetched, committed), and would meet a step each time.
-//! Invariant: however many new records come, cold answers rest for no more than a third of the time, beyond one [`BURST`].
+//! A batch visits its shard several times in quick succession, as it is appended, written, fetched and committed, and
+//! each visit could have to wait for a chunk of a remote response to be sent. The shard therefore pauses the throttle
+//! at each visit, and connections check it before each chunk.
+//!
+//! However heavy the traffic is, remote responses are paused for at most a third of the time, plus one [`BURST`]. This
+//! module performs no I/O.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use sakia_io::Moment;
 
-/// About the time to the next hop: a write, or a round trip.
+/// The length of one pause. It approximates the time until a batch's next visit: one disk write or one round trip.
 const CLAIM: Duration = Duration::from_micros(600);
 
-/// A rest is paid for with so many times its length.
+/// Each unit of paused time uses this many units of budget, and the budget refills in real time.
 const PRICE: u32 = 3;
 
-/// How far payment may lie in the future.
+/// How far the budget may be overdrawn before further pauses are ignored.
 const BURST: Duration = Duration::from_millis(10);
 
-/// Of one shard.
+/// The throttle of one shard.
 #[derive(Default, Debug)]
 pub struct RightOfWay {
     until: Cell<Moment>,
@@ -26,7 +29,7 @@ pub struct RightOfWay {
 }
 
 impl RightOfWay {
-    /// New records are passing.
+    /// Pauses remote responses briefly because produce or replication traffic is passing, unless the budget is used up.
     pub fn claim(&self, now: Moment) {
         if self.paid_at.get() > now + BURST {
             return;
@@ -35,7 +38,7 @@ impl RightOfWay {
         self.paid_at.set(self.paid_at.get().max(now) + longer * PRICE);
     }
 
-    /// Until when cold answers rest; `None`: they go on.
+    /// Returns the end of the current pause, or `None` if remote responses may be sent.
     #[must_use]
     pub fn held(&self, now: Moment) -> Option<Moment> {
         Some(self.until.get()).filter(|until| now < *until)
@@ -46,7 +49,7 @@ impl RightOfWay {
 mod tests {
     use super::*;
 
-    /// For each tenth of a millisecond of a second, whether cold answers rest.
+    /// Returns whether the throttle is paused at each 0.1 ms tick of one second.
     fn rests(claims: impl Fn(u64) -> bool) -> Vec<bool> {
         let way = RightOfWay::default();
         let look = |tick| {
@@ -60,13 +63,13 @@ mod tests {
     }
 
     #[test]
-    fn cold_answers_rest_from_the_first_hop_of_a_batch_until_after_its_last() {
+    fn pause_covers_all_visits_of_a_batch() {
         let rests = rests(|tick| [0, 4, 9].contains(&(tick % 100)));
         assert!(rests.iter().enumerate().all(|(tick, rests)| *rests == (tick % 100 < 15)));
     }
 
     #[test]
-    fn new_records_without_end_leave_them_two_thirds_of_the_time() {
+    fn continuous_traffic_pauses_remote_reads_for_a_third_of_the_time() {
         let resting = rests(|_| true).into_iter().filter(|rests| *rests).count();
         assert!((3_300..3_400).contains(&resting), "{resting}");
     }

@@ -34,5 +34,5 @@ pub(super) enum ServerError {
     #[error("stopping the broker after a fatal error; see the preceding error")]
     Fatal,
     #[error(transparent)]
-    Controller(Box<dyn std::error::Error>),
+    Controller(sakia_controller::server::ControllerError),
 }

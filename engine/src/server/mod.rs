@@ -216,7 +216,7 @@ async fn run_controller(start: ControllerStart, stop: Signal) -> Result<(), Serv
     }
     controller::run(ControllerProcess { settings: start.settings, registry: start.registry, opened, stop })
         .await
-        .map_err(|error| ServerError::Controller(error.into()))
+        .map_err(ServerError::Controller)
 }
 
 async fn run_broker(start: BrokerStart, stop: Signal, handles: ThreadHandles) -> Result<(), ServerError> {

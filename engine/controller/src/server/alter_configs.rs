@@ -1,11 +1,10 @@
-//! IncrementalAlterConfigs: settings of topics that exist.
+//! Handles IncrementalAlterConfigs for topics. Broker configs can be changed only in `server.properties`.
 //!
-//! What a change makes of a setting is decided in log order, where the command is applied; here it is checked that the topic's
-//! settings as they would be now are ones that a leader can run with. Settings of brokers stand in their files.
+//! The changes take effect in log order, when the command is applied. This handler checks beforehand that the resulting
+//! topic config would be valid.
 
 use std::collections::BTreeSet;
 
-use super::ApiError;
 use sakia_config::{Kind, Settings, TOPIC, TopicSettings, find};
 use sakia_metadata::image::{ConfigResource, Configs, PartitionImage, WalAck};
 use sakia_metadata::{Event, Image};
@@ -16,13 +15,15 @@ use sakia_protocol::messages::incremental_alter_configs::{
 };
 use tracing::info;
 
-use super::create_topics::{check_confirming, check_in_objects, check_relieved, check_tiered};
-use super::{ControllerApi, invalid_request, named_topic, repeated, unproposed};
+use super::create_topics::{
+    check_brokers_support_object_ack, check_object_ack_allowed, check_object_ack_is_tiered, check_tiering_allowed,
+};
+use super::{ApiError, ControllerApi, invalid_config, invalid_request, named_topic, repeated, unproposed};
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
 use crate::limits::CONFIG_ENTRIES_MAX;
 use crate::server::TOPICS_PER_REQUEST_MAX;
 
-/// Kafka's numbers of what settings belong to.
+/// Kafka's config resource types.
 const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
 
@@ -39,7 +40,7 @@ impl ControllerApi {
             let altered = match &active {
                 Err(refusal) => Err(refusal.clone()),
                 Ok(()) if too_many => Err(invalid_request("too many resources in one request")),
-                Ok(()) if twice.contains(&name) => Err(invalid_request("the resource is named twice")),
+                Ok(()) if twice.contains(&name) => Err(invalid_request("duplicate resource in request")),
                 Ok(()) => self.alter(&resource, validate_only).await,
             };
             if answered.insert(name) {
@@ -59,7 +60,7 @@ impl ControllerApi {
         }
         let changes = command.changes.len();
         self.propose(command).await?;
-        info!(topic = resource.resource_name, changes, "settings changed");
+        info!(topic = resource.resource_name, changes, "altered topic config");
         Ok(())
     }
 }
@@ -68,23 +69,21 @@ fn name_of(resource: &AlterConfigsResource) -> (i8, String) {
     (resource.resource_type, resource.resource_name.clone())
 }
 
-fn invalid_config(why: impl Into<String>) -> ApiError {
-    ApiError::with_message(ErrorCode::InvalidConfig, why)
-}
-
-/// What is asked for. Pure.
+/// Converts one resource of the request into a command.
 fn plan(image: &Image, resource: &AlterConfigsResource) -> Result<SetConfigs, ApiError> {
     let name = &resource.resource_name;
     match resource.resource_type {
         RESOURCE_TOPIC => {}
         RESOURCE_BROKER => {
-            return Err(invalid_request("settings of brokers are changed in their files and read at their start"));
+            return Err(invalid_request(
+                "broker configs cannot be altered dynamically; edit server.properties and restart the broker",
+            ));
         }
-        other => return Err(invalid_request(&format!("resource type {other} has no settings here"))),
+        other => return Err(invalid_request(&format!("unsupported resource type {other}"))),
     }
     let topic = named_topic(image, name)?;
     if resource.configs.len() > CONFIG_ENTRIES_MAX {
-        return Err(invalid_request("too many settings in one request"));
+        return Err(invalid_request("too many config entries in one request"));
     }
     let changes = resource.configs.iter().map(change).collect::<Result<_, _>>()?;
     Ok(SetConfigs { resource: ConfigResource::Topic(topic.id), changes })
@@ -97,21 +96,21 @@ fn change(config: &AlterableConfig) -> Result<ConfigChange, ApiError> {
         1 => ConfigOperation::Delete,
         2 => ConfigOperation::Append,
         3 => ConfigOperation::Subtract,
-        other => return Err(invalid_request(&format!("{name}: {other} is no operation on a setting"))),
+        other => return Err(invalid_request(&format!("unknown config operation {other} for {name}"))),
     };
     let is_list = find(TOPIC, &name).is_some_and(|row| matches!(row.kind, Kind::List));
     if matches!(operation, ConfigOperation::Append | ConfigOperation::Subtract) && !is_list {
-        return Err(invalid_config(format!("{name} is not a list: set it, or delete it")));
+        return Err(invalid_config(format!("cannot append to or subtract from {name}, because it is not a list")));
     }
     let value = match (&config.value, operation) {
         (_, ConfigOperation::Delete) => String::new(),
         (Some(value), _) => value.clone(),
-        (None, _) => return Err(invalid_request(&format!("{name} has no value"))),
+        (None, _) => return Err(invalid_request(&format!("null value not supported for {name}"))),
     };
     Ok(ConfigChange { name, operation, value })
 }
 
-/// Whether a leader can run with what would stand then. Names that are not known may be deleted only. Pure.
+/// Validates the topic config that `events` would produce. Unknown keys can only be deleted.
 fn check_outcome(
     defaults: &Settings,
     image: &Image,
@@ -128,25 +127,28 @@ fn check_outcome(
     TopicSettings::check_together(&next).map_err(|error| invalid_config(error.to_string()))?;
     let settings = defaults.topic_defaults.with(&next).map_err(|error| invalid_config(error.to_string()))?;
     if let Some(topic) = image.topic(id).filter(|topic| settings.tier && !topic.is_tiered()) {
-        check_tiered(&topic.name).map_err(invalid_config)?;
+        check_tiering_allowed(&topic.name)?;
     }
     if let Some(topic) = image.topic(id).filter(|topic| topic.is_tiered() && !settings.tier) {
         if !settings.tier_is_left_empty {
-            let why = "remote.storage.enable=false deletes what is in the slow store: set remote.log.delete.on.disable=true as well";
+            let why = "disabling remote.storage.enable deletes the topic's remote segments; set \
+                 remote.log.delete.on.disable=true as well";
             return Err(invalid_config(why));
         }
         let confirms = |partition: &PartitionImage| partition.wal_ack == WalAck::Object;
         if settings.wal_ack == WalAck::Object || topic.partitions.iter().any(confirms) {
-            let why = "the bucket confirms this topic, and keeps no more than the slow store lacks: set remote.wal.ack=replica first, and wait until it is in effect (leaders log `acks=all waits for replicas`)";
+            let why = "cannot disable tiered storage while remote.wal.ack=object, because the remote WAL does not \
+                 retain tiered records; set remote.wal.ack=replica first and wait until the partition leaders log \
+                 that it is in effect";
             return Err(invalid_config(why));
         }
     }
     match image.topic(id).filter(|topic| settings.wal_ack == WalAck::Object && topic.wal_ack() == WalAck::Replica) {
         Some(topic) => {
-            check_in_objects(&topic.name).map_err(invalid_config)?;
+            check_object_ack_allowed(&topic.name)?;
             let assignments = topic.partitions.iter().map(|partition| &partition.replicas);
-            check_confirming(image, assignments).map_err(invalid_config)?;
-            check_relieved(&settings, &defaults.wal).map_err(invalid_config)
+            check_brokers_support_object_ack(image, assignments)?;
+            check_object_ack_is_tiered(&settings, &defaults.wal)
         }
         None => Ok(()),
     }
@@ -174,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_what_the_wire_says_and_lists_alone_grow_and_shrink() {
+    fn config_operations_are_decoded_and_append_requires_a_list() {
         let code = |config: AlterableConfig| change(&config).map_or_else(|refusal| refusal.code, |_| ErrorCode::None);
         assert_eq!(code(config("retention.ms", 0, Some("1"))), ErrorCode::None);
         assert_eq!(code(config("retention.ms", 1, None)), ErrorCode::None);
@@ -184,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn only_topics_that_exist_are_changed_here() {
+    fn only_existing_topics_can_be_altered() {
         let resource = |resource_type, name: &str| AlterConfigsResource {
             resource_type,
             resource_name: name.to_owned(),

@@ -1,7 +1,7 @@
-//! AlterPartition: leaders change the in-sync sets of their partitions, give them to other members of these (R15), or say that others may
-//! confirm acks=all from now on (R19).
+//! Handles AlterPartition, with which a leader changes the ISR, transfers leadership to another ISR member (R15) or
+//! switches the acknowledgement mode (R19).
 //!
-//! Every check of epochs is made where the command is applied, in log order (KIP-903).
+//! All epochs are checked in log order, when the command is applied (KIP-903).
 
 use sakia_metadata::Image;
 use sakia_metadata::image::{IsrMember, LeaderRecovery, WalAck};
@@ -18,17 +18,17 @@ use super::ControllerApi;
 use crate::command::{AckSwitch, AlterPartition, HandOver, HandedOver, IsrChange, SwitchAck};
 use crate::{Command, ProposeError};
 
-/// A row of the request: its number, and what it asks for or why it asks for nothing.
+/// A partition index from the request, with the requested change or the reason that it is invalid.
 type Row = (i32, Result<Asked, ErrorCode>);
 
-/// What a row asks for, by its place among those that ask for the same.
+/// The kind of change that a partition requests, with its index in the command for that kind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Asked {
-    /// Another ISR.
+    /// An ISR change.
     Isr(usize),
-    /// Another leader.
+    /// A leadership transfer.
     Leader(usize),
-    /// Others to confirm acks=all.
+    /// A switch of the acknowledgement mode.
     Ack(usize),
 }
 
@@ -85,7 +85,7 @@ impl ControllerApi {
             let code = match change {
                 Err(code) => Some(code.code()),
                 Ok(asked) => refused.iter().find(|(refused, _)| *refused == asked).map(|(_, error)| {
-                    debug!(%broker, topic = %topic_id, partition = number, "an ISR or a leader was refused: {error}");
+                    debug!(%broker, topic = %topic_id, partition = number, "rejected AlterPartition change: {error}");
                     error.code()
                 }),
             };
@@ -100,8 +100,10 @@ impl ControllerApi {
 }
 
 impl ControllerApi {
-    /// Proposes a command of so many rows, unless there are none. Gives those that were refused: all of them if nobody knows, and not the
-    /// whole request, since what became of the ISRs before is known.
+    /// Proposes a command unless it has no entries, and returns the entries that failed.
+    ///
+    /// If the proposal itself fails, all of its entries fail. The request as a whole does not, because its ISR changes
+    /// have already been committed.
     async fn refused_of(
         &self,
         command: impl Into<Command>,
@@ -118,7 +120,7 @@ impl ControllerApi {
     }
 }
 
-/// A row as a change. Pure.
+/// Converts one partition of the request into an ISR change.
 fn change(image: &Image, topic_id: TopicId, row: &PartitionData, version: i16) -> Result<IsrChange, ErrorCode> {
     let partition = PartitionIndex::from_wire(row.partition_index).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let recovery = match row.leader_recovery_state {
@@ -126,7 +128,7 @@ fn change(image: &Image, topic_id: TopicId, row: &PartitionData, version: i16) -
         1 => LeaderRecovery::Recovering,
         _ => return Err(ErrorCode::InvalidRequest),
     };
-    // Version 2, and a sender that does not know, mean the present registration.
+    // Version 2 has no broker epochs, and later versions may omit them. Both cases mean the current epoch.
     let present = |broker| image.brokers.get(&broker).map(|found| found.epoch);
     let member = |broker: i32, epoch: Option<BrokerEpoch>| {
         let broker = BrokerId::from_wire(broker).ok_or(ErrorCode::InvalidRequest)?;
@@ -148,12 +150,12 @@ fn change(image: &Image, topic_id: TopicId, row: &PartitionData, version: i16) -
     })
 }
 
-/// Who is to lead instead of the sender, and where the log ends then.
+/// Returns the new leader and the log end offset if the partition requests a leadership transfer.
 fn next_leader(row: &PartitionData) -> Option<(BrokerId, Offset)> {
     Some((BrokerId::from_wire(row.hand_over.leader_id)?, Offset::from_wire(row.hand_over.end_offset)?))
 }
 
-/// Who is to confirm acks=all, and where the log begins.
+/// Returns the new acknowledgement mode and the log start offset if the partition requests a switch.
 fn switch(row: &PartitionData) -> Option<(WalAck, Offset)> {
     Some((WalAck::from_number(row.ack_switch.wal_ack)?, Offset::from_wire(row.ack_switch.log_start_offset)?))
 }

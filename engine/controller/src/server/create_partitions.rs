@@ -1,8 +1,7 @@
-//! CreatePartitions: more partitions for topics that exist. A topic never gets fewer.
+//! Handles CreatePartitions, which adds partitions to existing topics.
 
 use std::collections::BTreeSet;
 
-use super::ApiError;
 use sakia_config::internal_topics::has_fixed_partitions;
 use sakia_io::{random_u64, yield_now};
 use sakia_metadata::Image;
@@ -14,8 +13,8 @@ use sakia_protocol::messages::create_partitions::{
 };
 use tracing::info;
 
-use super::create_topics::{brokers, check_confirming, unplaced};
-use super::{ControllerApi, invalid_request, named_topic, refusal, repeated, unproposed};
+use super::create_topics::{brokers, check_brokers_support_object_ack, unplaced};
+use super::{ApiError, ControllerApi, invalid_request, named_topic, refusal, repeated, unproposed};
 use crate::CommandError;
 use crate::command::CreatePartitions;
 use crate::limits::TOPIC_PARTITIONS_MAX;
@@ -31,12 +30,13 @@ impl ControllerApi {
         let mut answered = BTreeSet::new();
         let mut results = Vec::with_capacity(topics.len());
         for topic in topics {
-            // What is refused or only validated waits for nothing else, and brokers must be heard meanwhile.
+            // Rejected and validate-only topics never wait, so yield to keep a large request from delaying broker
+            // heartbeats.
             yield_now().await;
             let added = match &active {
                 Err(refusal) => Err(refusal.clone()),
                 Ok(()) if too_many => Err(invalid_request("too many topics in one request")),
-                Ok(()) if twice.contains(&topic.name) => Err(invalid_request("the topic is named twice")),
+                Ok(()) if twice.contains(&topic.name) => Err(invalid_request("duplicate topic in request")),
                 Ok(()) => match plan(&self.controller.image(), &topic, random_u64()) {
                     Err(refusal) => Err(refusal),
                     Ok(command) if validate_only => self.check(&command.into()).map_err(|error| refusal(&error)),
@@ -52,31 +52,32 @@ impl ControllerApi {
 
     async fn add_partitions(&self, topic: &CreatePartitionsTopic, command: CreatePartitions) -> Result<(), ApiError> {
         self.propose(command).await?;
-        info!(topic = topic.name, partitions = topic.count, "partitions added");
+        info!(topic = topic.name, partitions = topic.count, "added partitions to topic");
         Ok(())
     }
 }
 
-/// What is asked for, with replicas filled in. Pure.
+/// Converts one topic of the request into a command, and assigns replicas unless the client did.
 fn plan(image: &Image, topic: &CreatePartitionsTopic, seed: u64) -> Result<CreatePartitions, ApiError> {
     let name = &topic.name;
     let found = named_topic(image, name)?;
     if has_fixed_partitions(name) {
-        return Err(invalid_request("the topic keeps its number of partitions"));
+        return Err(invalid_request("the partition count of this internal topic cannot be changed"));
     }
     let present = found.partitions.len();
     let wanted = usize::try_from(topic.count).unwrap_or(0);
     if wanted <= present {
-        let message = format!("the topic has {present} partition(s); {} would not be an increase", topic.count);
+        let message =
+            format!("the topic already has {present} partition(s), so {} would not be an increase", topic.count);
         return Err(ApiError::with_message(ErrorCode::InvalidPartitions, message));
     }
     if wanted > TOPIC_PARTITIONS_MAX {
-        return Err(refusal(&CommandError::TooMany { what: "partitions of a topic", max: TOPIC_PARTITIONS_MAX }));
+        return Err(refusal(&CommandError::TooMany { what: "partitions per topic", max: TOPIC_PARTITIONS_MAX }));
     }
     let count = wanted - present;
     let assignments: Vec<Vec<BrokerId>> = match &topic.assignments {
         Some(rows) if rows.len() != count => {
-            let message = format!("{count} partition(s) are added, but {} assignment(s) were given", rows.len());
+            let message = format!("adding {count} partition(s), but {} assignment(s) were provided", rows.len());
             return Err(ApiError::with_message(ErrorCode::InvalidReplicaAssignment, message));
         }
         Some(rows) => rows.iter().map(|row| brokers(&row.broker_ids)).collect::<Result<_, _>>()?,
@@ -87,8 +88,7 @@ fn plan(image: &Image, topic: &CreatePartitionsTopic, seed: u64) -> Result<Creat
         }
     };
     if found.wal_ack() == WalAck::Object {
-        check_confirming(image, assignments.iter())
-            .map_err(|why| ApiError::with_message(ErrorCode::InvalidConfig, why))?;
+        check_brokers_support_object_ack(image, assignments.iter())?;
     }
     let first = PartitionIndex::new(i32::try_from(present).expect("bounded by TOPIC_PARTITIONS_MAX"));
     Ok(CreatePartitions { topic_id: found.id, first, assignments })

@@ -1,12 +1,11 @@
-//! CreateTopics: names, numbers, replicas and settings of new topics.
+//! Handles CreateTopics.
 //!
-//! `plan` decides with Kafka's rules what is asked for; whether it may be is decided where the command is applied. A
-//! topic is answered as created when that is done.
+//! `plan_topic` validates a topic by Kafka's rules and fills in defaults and replica assignments. The command is
+//! validated again in log order, and the response is sent after it has been applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::ApiError;
 use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
 use sakia_config::{Setting, Settings, TOPIC, TopicSettings, WalSettings};
 use sakia_io::{now, random_u64, yield_now};
@@ -20,7 +19,7 @@ use sakia_protocol::messages::create_topics::{
 };
 use tracing::info;
 
-use super::{ControllerApi, invalid_request, random_uuid, refusal, repeated, unproposed};
+use super::{ApiError, ControllerApi, invalid_config, invalid_request, random_uuid, refusal, repeated, unproposed};
 use crate::CommandError;
 use crate::apply::check_topic_name;
 use crate::command::CreateTopic;
@@ -28,15 +27,15 @@ use crate::limits::TOPIC_PARTITIONS_MAX;
 use crate::placement::{Wanted, place};
 use crate::server::TOPICS_PER_REQUEST_MAX;
 
-/// Shortest time that a request of several topics is given.
+/// The lower bound on a request's timeout.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// Kafka's numbers for where a value comes from.
+/// Kafka's config sources.
 const SOURCE_TOPIC: i8 = 1;
 const SOURCE_STATIC_BROKER: i8 = 4;
 const SOURCE_DEFAULT: i8 = 5;
 
-/// A topic as it will be.
+/// A validated topic that is ready to be created.
 #[derive(Debug)]
 struct Plan {
     command: CreateTopic,
@@ -53,11 +52,12 @@ impl ControllerApi {
         let mut answered = BTreeSet::new();
         let mut results = Vec::with_capacity(topics.len());
         for topic in topics {
-            // What is refused or only validated waits for nothing else, and brokers must be heard meanwhile.
+            // Rejected and validate-only topics never wait, so yield to keep a large request from delaying broker
+            // heartbeats.
             yield_now().await;
             let created = match &active {
                 Err(refusal) => Err(refusal.clone()),
-                Ok(()) if twice.contains(&topic.name) => Err(invalid_request("the topic is named twice")),
+                Ok(()) if twice.contains(&topic.name) => Err(invalid_request("duplicate topic in request")),
                 Ok(()) if now() >= deadline => Err(ApiError::code(ErrorCode::RequestTimedOut)),
                 Ok(()) if validate_only => self.validate_topic(&topic),
                 Ok(()) => self.create_topic(&topic).await,
@@ -80,18 +80,20 @@ impl ControllerApi {
     async fn create_topic(&self, topic: &CreatableTopic) -> Result<Plan, ApiError> {
         let plan = plan(&self.controller.image(), &self.settings, topic, random_uuid(), random_u64())?;
         if let Err(refusal) = self.propose(plan.command.clone()).await {
-            // The brokers that were chosen here are fenced by now.
+            // If the controller chose the replicas, this error means that those brokers have been fenced since.
             let is_ours = topic.assignments.is_empty() && refusal.code == ErrorCode::InvalidReplicaAssignment;
             return Err(if is_ours { nobody_serves() } else { refusal });
         }
         let CreateTopic { topic_id, name, assignments, .. } = &plan.command;
-        info!(topic = name, id = %topic_id, partitions = assignments.len(), "topic created");
+        info!(topic = name, id = %topic_id, partitions = assignments.len(), "created topic");
         Ok(plan)
     }
 }
 
-/// Kafka's bound for all partitions of one request. Topics with the default number do not count: those that clients miss are
-/// created together.
+/// Enforces the limits on topics and, as in Kafka, on the total number of partitions in one request.
+///
+/// Topics with the default partition count do not count towards the total, because auto-creation requests them in
+/// batches.
 fn check_size(topics: &[CreatableTopic]) -> Result<(), ApiError> {
     if topics.len() > TOPICS_PER_REQUEST_MAX {
         return Err(invalid_request("too many topics in one request"));
@@ -103,7 +105,7 @@ fn check_size(topics: &[CreatableTopic]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// What is asked for, with defaults and replicas filled in. Pure.
+/// Validates one topic of the request and fills in defaults and replica assignments.
 fn plan(
     image: &Image,
     defaults: &Settings,
@@ -116,9 +118,8 @@ fn plan(
         return Err(refusal(&CommandError::TopicExists { name: topic.name.clone() }));
     }
     let configs = configs(topic)?;
-    let bad_config = |why: String| ApiError::with_message(ErrorCode::InvalidConfig, why);
-    let settings = defaults.topic_defaults.with(&configs).map_err(|error| bad_config(error.to_string()))?;
-    TopicSettings::check_together(&configs).map_err(|error| bad_config(error.to_string()))?;
+    let settings = defaults.topic_defaults.with(&configs).map_err(|error| invalid_config(error.to_string()))?;
+    TopicSettings::check_together(&configs).map_err(|error| invalid_config(error.to_string()))?;
     let assignments = if topic.assignments.is_empty() {
         let wanted = wanted(defaults, topic)?;
         place(image, wanted, seed).map_err(|error| unplaced(wanted, &error))?
@@ -126,71 +127,71 @@ fn plan(
         assigned(topic)?
     };
     if settings.tier {
-        check_tiered(&topic.name).map_err(bad_config)?;
+        check_tiering_allowed(&topic.name)?;
     }
     if settings.wal_ack == WalAck::Object {
-        check_in_objects(&topic.name).map_err(bad_config)?;
-        check_confirming(image, assignments.iter()).map_err(bad_config)?;
-        check_relieved(&settings, &defaults.wal).map_err(bad_config)?;
+        check_object_ack_allowed(&topic.name)?;
+        check_brokers_support_object_ack(image, assignments.iter())?;
+        check_object_ack_is_tiered(&settings, &defaults.wal)?;
     }
     Ok(Plan { command: CreateTopic { topic_id, name: topic.name.clone(), configs, assignments }, settings })
 }
 
-/// Who coordinates groups, or looks for segments in the slow store, reads the topic for that from the disks alone.
-pub(super) fn check_tiered(topic: &str) -> Result<(), String> {
-    match is_internal(topic) {
-        true => {
-            Err("the topic is the cluster's own, which reads it from the disks: remote.storage.enable cannot be true"
-                .to_owned())
-        }
-        false => Ok(()),
+/// Rejects tiered storage for internal topics, because the brokers load those only from local segments.
+pub(super) fn check_tiering_allowed(topic: &str) -> Result<(), ApiError> {
+    if is_internal(topic) {
+        return Err(invalid_config("remote.storage.enable cannot be true for an internal topic"));
     }
+    Ok(())
 }
 
-/// Rule: R24. What tells of each object is in none, else every object would call for the next one.
-pub(super) fn check_in_objects(topic: &str) -> Result<(), String> {
-    match topic {
-        WAL_METADATA_TOPIC => Err("the topic tells of objects, so the bucket cannot confirm it".to_owned()),
-        _ => Ok(()),
+/// Rejects `remote.wal.ack=object` for the WAL metadata topic, where each record would require another WAL object and
+/// therefore another record (R24).
+pub(super) fn check_object_ack_allowed(topic: &str) -> Result<(), ApiError> {
+    if topic == WAL_METADATA_TOPIC {
+        return Err(invalid_config("remote.wal.ack cannot be object for the topic that describes WAL objects"));
     }
+    Ok(())
 }
 
-/// Rule: R18. Whether the buckets of all brokers that are to hold the topic may confirm it.
-pub(super) fn check_confirming<'a>(
+/// Checks that the object stores of all assigned brokers support `remote.wal.ack=object` (R18).
+pub(super) fn check_brokers_support_object_ack<'a>(
     image: &Image,
     assignments: impl Iterator<Item = &'a Vec<BrokerId>>,
-) -> Result<(), String> {
+) -> Result<(), ApiError> {
     let level = |broker: &BrokerId| {
-        let found = image.brokers.get(broker).and_then(|broker| broker.features.get(CONFIRMING_FEATURE));
-        found.map_or(0, |found| found.max)
+        let range = image.brokers.get(broker).and_then(|broker| broker.features.get(CONFIRMING_FEATURE));
+        range.map_or(0, |range| range.max)
     };
     for replicas in assignments {
         if let Some(broker) = replicas.iter().find(|broker| level(broker) == 0) {
-            return Err(format!(
-                "remote.wal.ack=object needs a bucket that creates objects atomically; that of broker {broker} does not, or has not answered \
-                 since the broker started: see what its log says, and use a store with conditional writes (If-None-Match)"
-            ));
+            return Err(invalid_config(format!(
+                "remote.wal.ack=object requires an object store with conditional writes (If-None-Match); the store of \
+                 broker {broker} does not support them or has not responded since the broker started. Check the \
+                 broker's log"
+            )));
         }
-        let needed = level_needed(replicas.len());
-        if replicas.iter().any(|broker| level(broker) < needed) {
-            return Err(
-                "one replica and a bucket in one zone: records would be lost with the zone; take two replicas, or set \
-                        remote.wal.object.allow.zonal=true at the brokers"
-                    .to_owned(),
-            );
+        let required = level_needed(replicas.len());
+        if replicas.iter().any(|broker| level(broker) < required) {
+            return Err(invalid_config(
+                "with one replica and a single-zone object store, losing the zone would lose records; use at least \
+                 two replicas, or set remote.wal.object.allow.zonal=true on the brokers",
+            ));
         }
     }
     Ok(())
 }
 
-/// Rule: R18. Without the slow store nothing but retention frees objects of a topic that the bucket confirms.
-pub(super) fn check_relieved(topic: &TopicSettings, wal: &WalSettings) -> Result<(), String> {
+/// Requires tiered storage for `remote.wal.ack=object`, because otherwise only retention frees WAL objects (R18).
+pub(super) fn check_object_ack_is_tiered(topic: &TopicSettings, wal: &WalSettings) -> Result<(), ApiError> {
     if topic.tier || wal.allow_untiered {
         return Ok(());
     }
-    Err("remote.wal.ack=object needs remote.storage.enable=true, else the bucket holds all that retention keeps of the topic; where that \
-         is wanted, set remote.wal.object.allow.untiered=true at the controllers"
-        .to_owned())
+    Err(invalid_config(
+        "remote.wal.ack=object requires remote.storage.enable=true, because the remote WAL would otherwise store the \
+         topic for its entire retention period; to allow that, set remote.wal.object.allow.untiered=true on the \
+         controllers",
+    ))
 }
 
 fn configs(topic: &CreatableTopic) -> Result<Configs, ApiError> {
@@ -205,7 +206,7 @@ fn configs(topic: &CreatableTopic) -> Result<Configs, ApiError> {
     Ok(configs)
 }
 
-/// Numbers of a topic whose replicas the controller chooses; -1 means the default.
+/// Returns the partition count and replication factor for automatic assignment. -1 selects the default.
 fn wanted(defaults: &Settings, topic: &CreatableTopic) -> Result<Wanted, ApiError> {
     let count = match topic.num_partitions {
         -1 => Some(defaults.partitions_default),
@@ -220,7 +221,7 @@ fn wanted(defaults: &Settings, topic: &CreatableTopic) -> Result<Wanted, ApiErro
         refuse(ErrorCode::InvalidPartitions, "number of partitions was set to an invalid non-positive value")
     })?;
     if count > TOPIC_PARTITIONS_MAX {
-        return Err(refusal(&CommandError::TooMany { what: "partitions of a topic", max: TOPIC_PARTITIONS_MAX }));
+        return Err(refusal(&CommandError::TooMany { what: "partitions per topic", max: TOPIC_PARTITIONS_MAX }));
     }
     let replication = replication.ok_or_else(|| {
         refuse(ErrorCode::InvalidReplicationFactor, "replication factor was set to an invalid non-positive value")
@@ -229,7 +230,7 @@ fn wanted(defaults: &Settings, topic: &CreatableTopic) -> Result<Wanted, ApiErro
 }
 
 fn nobody_serves() -> ApiError {
-    let message = "no broker serves: all are fenced, stopping or not registered yet";
+    let message = "no brokers are available; all are fenced, shutting down or not yet registered";
     ApiError::with_message(ErrorCode::InvalidReplicationFactor, message)
 }
 
@@ -245,11 +246,11 @@ pub(super) fn unplaced(wanted: Wanted, error: &CommandError) -> ApiError {
     ApiError::with_message(ErrorCode::InvalidReplicationFactor, message)
 }
 
-/// Replicas that the client chose: partitions 0, 1, … without a gap.
+/// Returns the client's manual assignment, which must cover consecutive partitions starting at 0.
 fn assigned(topic: &CreatableTopic) -> Result<Vec<Vec<BrokerId>>, ApiError> {
     if topic.num_partitions != -1 || topic.replication_factor != -1 {
         return Err(invalid_request(
-            "with a manual assignment, number of partitions and replication factor must be -1",
+            "the number of partitions and the replication factor must be -1 with a manual assignment",
         ));
     }
     let mut rows: Vec<(i32, Vec<BrokerId>)> = Vec::new();
@@ -264,11 +265,11 @@ fn assigned(topic: &CreatableTopic) -> Result<Vec<Vec<BrokerId>>, ApiError> {
     Ok(rows.into_iter().map(|(_, brokers)| brokers).collect())
 }
 
-/// Broker ids of a manual assignment.
+/// Parses the broker IDs of a manual assignment.
 pub(super) fn brokers(ids: &[i32]) -> Result<Vec<BrokerId>, ApiError> {
     let read = |id: &i32| {
         let refused =
-            || ApiError::with_message(ErrorCode::InvalidReplicaAssignment, format!("{id} is not a broker id"));
+            || ApiError::with_message(ErrorCode::InvalidReplicaAssignment, format!("{id} is not a valid broker ID"));
         BrokerId::from_wire(*id).ok_or_else(refused)
     };
     ids.iter().map(read).collect()
@@ -296,7 +297,7 @@ fn result(defaults: &Settings, name: String, created: Result<Plan, ApiError>) ->
     }
 }
 
-/// Every setting that the topic will have, with where its value comes from.
+/// Lists every config of the new topic with the source of its value.
 fn listing(defaults: &Settings, settings: &TopicSettings, own: &Configs) -> Vec<CreatableTopicConfigs> {
     let row = |setting: &Setting| {
         let config_source = match () {
@@ -327,7 +328,7 @@ mod tests {
             ("log.retention.ms", "1000"),
         ];
         let texts = texts.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        Settings::from_properties(&texts).expect("valid").0
+        Settings::from_properties(&texts).expect("the config is valid").0
     }
 
     fn topic(name: &str) -> CreatableTopic {
@@ -345,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_cannot_be_are_refused_before_anything_is_allocated() {
+    fn invalid_partition_count_or_replication_factor_is_rejected() {
         assert_eq!(code(&CreatableTopic { num_partitions: 0, ..topic("t") }), ErrorCode::InvalidPartitions);
         assert_eq!(code(&CreatableTopic { num_partitions: -2, ..topic("t") }), ErrorCode::InvalidPartitions);
         assert_eq!(code(&CreatableTopic { num_partitions: i32::MAX, ..topic("t") }), ErrorCode::PolicyViolation);
@@ -354,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn the_partitions_of_one_request_are_bounded_together() {
+    fn total_partitions_per_request_are_limited() {
         let code =
             |topics: &[CreatableTopic]| check_size(topics).map_or_else(|refusal| refusal.code, |()| ErrorCode::None);
         let half = CreatableTopic { num_partitions: 5_000, ..topic("t") };
@@ -364,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_settings_are_checked() {
+    fn invalid_names_and_configs_are_rejected() {
         assert_eq!(code(&topic("")), ErrorCode::InvalidTopicException);
         assert_eq!(code(&topic("a b")), ErrorCode::InvalidTopicException);
         let with = |name: &str, value: Option<&str>| CreatableTopic {
@@ -377,20 +378,20 @@ mod tests {
     }
 
     #[test]
-    fn the_topic_that_tells_of_objects_is_not_created_to_be_in_them() {
+    fn wal_metadata_topic_cannot_use_object_ack() {
         let why = |name: &str| {
             let config = CreatableTopicConfig { name: "remote.wal.ack".to_owned(), value: Some("object".to_owned()) };
             let row = CreatableReplicaAssignment { partition_index: 0, broker_ids: vec![1] };
             let topic = CreatableTopic { assignments: vec![row], configs: vec![config], ..topic(name) };
             let planned = plan(&Image::default(), &settings(), &topic, Uuid::from_bytes([1; 16]), 7);
-            planned.expect_err("no broker is known").message.unwrap_or_default()
+            planned.expect_err("no broker is registered").message.unwrap_or_default()
         };
-        assert!(why(WAL_METADATA_TOPIC).contains("tells of objects"));
-        assert!(!why("orders").contains("tells of objects"));
+        assert!(why(WAL_METADATA_TOPIC).contains("describes WAL objects"));
+        assert!(!why("orders").contains("describes WAL objects"));
     }
 
     #[test]
-    fn a_manual_assignment_stands_alone_and_has_no_gaps() {
+    fn manual_assignment_excludes_counts_and_has_no_gaps() {
         let rows = |numbers: &[i32]| {
             let row = |number: &i32| CreatableReplicaAssignment { partition_index: *number, broker_ids: vec![2, 1] };
             numbers.iter().map(row).collect::<Vec<_>>()
@@ -405,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn the_listing_says_where_a_value_comes_from() {
+    fn response_lists_the_source_of_each_config() {
         let configs = BTreeMap::from([("segment.bytes".to_owned(), "2097152".to_owned())]);
         let settings = settings();
         let rows = listing(&settings, &settings.topic_defaults.with(&configs).unwrap(), &configs);

@@ -1,8 +1,7 @@
-//! DeleteTopics: by name, from version 6 also by id.
+//! Handles DeleteTopics. Topics are identified by name or, from version 6, by ID.
 
 use std::collections::BTreeSet;
 
-use super::ApiError;
 use sakia_config::internal_topics::is_internal;
 use sakia_metadata::Image;
 use sakia_protocol::api::error::ErrorCode;
@@ -12,7 +11,7 @@ use sakia_protocol::messages::delete_topics::{
 };
 use tracing::info;
 
-use super::{ControllerApi, invalid_request, named_topic, refusal, unproposed};
+use super::{ApiError, ControllerApi, invalid_request, named_topic, refusal, unproposed};
 use crate::CommandError;
 use crate::command::DeleteTopic;
 use crate::server::TOPICS_PER_REQUEST_MAX;
@@ -39,7 +38,7 @@ impl ControllerApi {
                     Ok(()) => Ok((id, name)),
                     Err(refusal) => Err(in_the_words_of(&topic, refusal)),
                 },
-                Ok(_) => Err(invalid_request("the topic is named twice")),
+                Ok(_) => Err(invalid_request("duplicate topic in request")),
                 Err(refusal) => Err(refusal),
             };
             responses.push(result(topic, deleted));
@@ -49,12 +48,12 @@ impl ControllerApi {
 
     async fn delete_topic(&self, topic_id: TopicId, name: &str) -> Result<(), ApiError> {
         self.propose(DeleteTopic { topic_id }).await?;
-        info!(topic = name, id = %topic_id, "topic deleted");
+        info!(topic = name, id = %topic_id, "deleted topic");
         Ok(())
     }
 }
 
-/// The topic that is meant, if it may be deleted. Pure.
+/// Returns the ID and name of the requested topic if it exists and may be deleted.
 fn find(image: &Image, topic: &DeleteTopicState) -> Result<(TopicId, String), ApiError> {
     let found = match (&topic.name, topic.topic_id.is_zero()) {
         (Some(name), true) => named_topic(image, name)?,
@@ -62,16 +61,16 @@ fn find(image: &Image, topic: &DeleteTopicState) -> Result<(TopicId, String), Ap
             let topic_id = topic.topic_id;
             image.topic(&topic_id).ok_or_else(|| refusal(&CommandError::UnknownTopicId { topic_id }))?
         }
-        (Some(_), false) => return Err(invalid_request("a topic is named by name or by id, not both")),
-        (None, true) => return Err(invalid_request("neither name nor id of the topic is given")),
+        (Some(_), false) => return Err(invalid_request("specify either the topic name or the topic ID, not both")),
+        (None, true) => return Err(invalid_request("neither a topic name nor a topic ID was specified")),
     };
     if is_internal(&found.name) {
-        return Err(invalid_request("the topic is the cluster's own"));
+        return Err(invalid_request("internal topics cannot be deleted"));
     }
     Ok((found.id, found.name.clone()))
 }
 
-/// Somebody else deleted the topic meanwhile: who named it by name knows no id.
+/// Reports a concurrently deleted topic as `UNKNOWN_TOPIC_OR_PARTITION` if the client identified it by name.
 fn in_the_words_of(topic: &DeleteTopicState, refusal: ApiError) -> ApiError {
     match &topic.name {
         Some(name) if refusal.code == ErrorCode::UnknownTopicId => {
@@ -100,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_topic_is_named_in_one_way() {
+    fn topic_is_identified_by_either_name_or_id() {
         let code = |name: Option<&str>, id: u8| {
             let topic = DeleteTopicState { name: name.map(str::to_owned), topic_id: Uuid::from_bytes([id; 16]) };
             find(&Image::default(), &topic).map_or_else(|refusal| refusal.code, |_| ErrorCode::None)

@@ -1,4 +1,4 @@
-//! DescribeQuorum: who leads the cluster's metadata, and how far the others are. `kafka-metadata-quorum` shows it.
+//! Handles DescribeQuorum, which reports the Raft leader and the progress of each replica for `kafka-metadata-quorum`.
 
 use sakia_io::wall_clock_ms;
 use sakia_protocol::api::error::ErrorCode;
@@ -10,7 +10,7 @@ use sakia_protocol::messages::describe_quorum::{
 
 use super::ControllerApi;
 
-/// Kafka's name for the metadata log; it has partition 0 only.
+/// Kafka's topic name for the metadata log, whose only partition is 0.
 const METADATA_TOPIC: &str = "__cluster_metadata";
 
 const UNKNOWN: i64 = -1;
@@ -67,13 +67,14 @@ impl ControllerApi {
     }
 }
 
-/// Whether a request names the metadata log, once and nothing else, as Kafka wants it: each answer lists every broker.
+/// Returns whether the request names exactly the metadata log's partition, as Kafka requires. Repeating it would
+/// multiply the size of the response, because each entry lists every broker.
 fn is_metadata_log(topics: &[TopicData]) -> bool {
     let [topic] = topics else { return false };
     topic.topic_name == METADATA_TOPIC && topic.partitions == [PartitionData { partition_index: 0 }]
 }
 
-/// Kafka's ends lie behind the last entry.
+/// Converts the index of the last entry to Kafka's exclusive end offset.
 fn behind(index: MetadataIndex) -> i64 {
     index.get() + 1
 }

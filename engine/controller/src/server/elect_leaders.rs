@@ -1,14 +1,13 @@
-//! ElectLeaders: preferred replicas are to lead again, or any live one where nobody may.
+//! Handles ElectLeaders and periodic preferred leader elections (`auto.leader.rebalance.enable`).
 //!
-//! Path: an administrator's request, or this controller's own look at the balance (`auto.leader.rebalance.enable`) → the metadata
-//! log → present leaders hand over (R15), which an answer waits for.
-//! Source: behaviour of Kafka's `ReplicationControlManager`.
+//! A preferred election asks the current leader to transfer leadership (R15), and the response waits for that transfer.
+//! An unclean election chooses any live replica for a partition that has no eligible one. The behavior follows Kafka's
+//! `ReplicationControlManager`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::ApiError;
 use sakia_io::{Moment, now, sleep};
 use sakia_metadata::event::LeaderWanted;
 use sakia_metadata::{Event, Image};
@@ -19,24 +18,25 @@ use sakia_protocol::messages::elect_leaders::{
 };
 use tracing::{info, warn};
 
-use super::{ControllerApi, invalid_request, refusal, unproposed};
+use super::{ApiError, ControllerApi, invalid_request, refusal, unproposed};
 use crate::CommandError;
 use crate::command::{ElectLeaders, Election};
 use crate::limits::CLUSTER_PARTITIONS_MAX;
 
-/// How long an answer waits until leaders have handed over, whatever the client allows.
+/// The maximum time that a response waits for leadership transfers, regardless of the client's timeout.
 const ELECTION_ANSWER_MAX: Duration = Duration::from_secs(15);
 
-/// Pause between two such entries when the controller balances leaders by itself: producers find the new leaders meanwhile.
+/// The delay between batches of automatic elections, which gives producers time to find the new leaders.
 const ELECTIONS_PAUSE: Duration = Duration::from_secs(1);
 
-/// Elections in one entry of the metadata log. More go with the next: brokers must get all events of an entry.
+/// The maximum number of elections in one metadata log entry. All events of an entry must fit in the buffer from which
+/// brokers fetch them.
 pub(super) const ELECTIONS_PER_ENTRY_MAX: usize = 1_000;
 const _: () = assert!(ELECTIONS_PER_ENTRY_MAX < crate::limits::RECENT_EVENTS_MAX);
 
-/// One partition of a request, as it was named, and what became of its election.
+/// One partition of a request and the outcome of its election.
 struct Row {
-    /// Shared by the rows of a topic: a request may name long names with very many partitions.
+    /// Shared by all partitions of a topic, because a request can combine a long name with very many partitions.
     topic: Rc<str>,
     partition: i32,
     outcome: Result<PartitionKey, ApiError>,
@@ -46,14 +46,14 @@ impl ControllerApi {
     pub(super) async fn elect_leaders(&self, body: ElectLeadersRequest) -> ElectLeadersResponse {
         let named = body.topic_partitions.as_deref().unwrap_or_default();
         if named.iter().map(|topic| topic.partitions.len()).sum::<usize>() > CLUSTER_PARTITIONS_MAX {
-            // Without rows: there would be as many.
+            // Omit the per-partition results, which would be as large as the request.
             let error_code = ErrorCode::InvalidRequest.code();
             return ElectLeadersResponse { error_code, ..Default::default() };
         }
         match self.elected(&body).await {
             Ok(rows) => ElectLeadersResponse { replica_election_results: results(rows), ..Default::default() },
             Err(refusal) => {
-                // Version 0 has no code for the whole.
+                // Version 0 has no top-level error code, so each partition reports the error too.
                 let rows = rows_of(named, |_, _| Err(refusal.clone()));
                 let (error_code, replica_election_results) = (refusal.code.code(), results(rows));
                 ElectLeadersResponse { error_code, replica_election_results, ..Default::default() }
@@ -65,11 +65,11 @@ impl ControllerApi {
         let election = match body.election_type {
             0 => Election::Preferred,
             1 => Election::Unclean,
-            other => return Err(invalid_request(&format!("{other} is no kind of election"))),
+            other => return Err(invalid_request(&format!("unknown election type {other}"))),
         };
         self.activation().await.map_err(|error| unproposed(&error))?;
         let limit = Duration::from_millis(u64::try_from(body.timeout_ms).unwrap_or(0));
-        // Less than the broker that forwards the request waits.
+        // Respond before the broker that forwarded the request times out.
         let deadline = now() + (limit / 2).min(ELECTION_ANSWER_MAX);
         let image = self.controller.image();
         let is_for_all = body.topic_partitions.is_none();
@@ -100,7 +100,7 @@ impl ControllerApi {
         Ok(rows)
     }
 
-    /// Proposes elections. Gives the leaders that are asked to hand over, and what was refused, by place.
+    /// Proposes elections. Returns the requested leadership transfers and the rejected partitions by index.
     async fn elect(
         &self,
         election: Election,
@@ -133,7 +133,7 @@ impl ControllerApi {
         }
     }
 
-    /// Wants preferred replicas to lead again, every so often, for ever.
+    /// Runs preferred leader elections at the given interval while this controller is active.
     pub(super) async fn balance_leaders(self: Rc<Self>, interval: Duration) {
         loop {
             sleep(interval).await;
@@ -143,8 +143,8 @@ impl ControllerApi {
             let partitions = led_by_others(&self.controller.image());
             for partitions in partitions.chunks(ELECTIONS_PER_ENTRY_MAX) {
                 match self.elect(Election::Preferred, partitions.to_vec()).await {
-                    Ok((wanted, _)) => info!(partitions = wanted.len(), "preferred replicas are to lead again"),
-                    Err(why) => warn!(code = why.code.name(), "preferred replicas could not be asked for"),
+                    Ok((wanted, _)) => info!(partitions = wanted.len(), "started preferred leader elections"),
+                    Err(why) => warn!(code = why.code.name(), "failed to start preferred leader elections"),
                 }
                 sleep(ELECTIONS_PAUSE).await;
             }
@@ -152,7 +152,7 @@ impl ControllerApi {
     }
 }
 
-/// Partitions whose preferred replica could lead and does not. Pure.
+/// Returns the partitions whose preferred replica is eligible to lead but is not the leader.
 fn led_by_others(image: &Image) -> Vec<PartitionKey> {
     let could_lead = |id| image.brokers.get(&id).is_some_and(|broker| broker.is_active());
     let others = image.partitions().filter(|(_, record)| {
@@ -164,7 +164,7 @@ fn led_by_others(image: &Image) -> Vec<PartitionKey> {
     others.map(|(key, _)| key).collect()
 }
 
-/// Who names a topic knows no id: it was deleted meanwhile.
+/// Reports a concurrently deleted topic as an unknown partition, because the client identified it by name.
 fn in_names(error: &CommandError) -> ApiError {
     match error {
         CommandError::UnknownTopicId { .. } => refusal(&CommandError::UnknownPartition),
@@ -172,13 +172,13 @@ fn in_names(error: &CommandError) -> ApiError {
     }
 }
 
-/// Whether the one that was wanted leads. Pure.
+/// Checks that the requested leadership transfer has completed.
 fn check(image: &Image, wanted: &LeaderWanted) -> Result<(), ApiError> {
     match image.partition(&wanted.key) {
         None => Err(refusal(&CommandError::UnknownPartition)),
         Some(record) if record.leader == Some(wanted.to) => Ok(()),
         Some(record) if record.leader_epoch == wanted.leader_epoch => {
-            let why = "the present leader has not handed the partition over in time";
+            let why = "timed out waiting for the current leader to transfer leadership";
             Err(ApiError::with_message(ErrorCode::RequestTimedOut, why))
         }
         Some(_) => Err(refusal(&CommandError::PreferredLeaderNotAvailable)),
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_held_once_for_all_its_partitions() {
+    fn topic_name_is_shared_by_all_its_partitions() {
         let asked = TopicPartitions { topic: "x".repeat(32_000), partitions: vec![0; 100] };
         let rows = rows_of(&[asked], |topic, partition| find(&Image::default(), topic, partition));
         assert_eq!(Rc::strong_count(&rows[0].topic), 100);
@@ -242,6 +242,9 @@ mod tests {
         assert_eq!((results.len(), results[0].topic.len(), results[0].partition_result.len()), (1, 32_000, 100));
         let of_one = &results[0].partition_result[0];
         assert_eq!(of_one.error_code, ErrorCode::UnknownTopicOrPartition.code());
-        assert!(of_one.error_message.as_ref().is_some_and(|why| why.len() < 100), "it does not repeat the name");
+        assert!(
+            of_one.error_message.as_ref().is_some_and(|why| why.len() < 100),
+            "the message must not repeat the topic name"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! What a controller shows: whether it is active, and how the cluster is.
+//! The controller's metrics, which cover the state of the cluster and of the Raft quorum.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use sakia_protocol::ids::BrokerId;
 
 use crate::{Commits, Controller, Elections};
 
-/// Between looks when nothing is applied.
+/// How long the metrics task waits for a new entry before it updates the metrics anyway.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Shortest time between two looks.
+/// The minimum interval between updates.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Gauges of a controller process.
+/// The metrics of a controller process.
 pub(super) struct ControllerGauges {
     active: Gauge,
     raft: RaftGauges,
@@ -36,7 +36,7 @@ impl ControllerGauges {
         };
         let elections = Description::new(
             "kafka_controller_controllerstats_leaderelectionrateandtimems",
-            "Time from the proposal of another leader of a partition until it led, in milliseconds",
+            "Time from proposing a partition leader election to applying it, in milliseconds",
         );
         let elections = elections.kafka("kafka.controller:type=ControllerStats,name=LeaderElectionRateAndTimeMs");
         Self {
@@ -44,28 +44,28 @@ impl ControllerGauges {
             active: gauge(
                 "kafka_controller_kafkacontroller_activecontrollercount",
                 "kafka.controller:type=KafkaController,name=ActiveControllerCount",
-                "1 on the active controller",
+                "1 if this is the active controller, otherwise 0",
             ),
             raft: RaftGauges::new(registry),
             active_brokers: gauge(
                 "kafka_controller_kafkacontroller_activebrokercount",
                 "kafka.controller:type=KafkaController,name=ActiveBrokerCount",
-                "Brokers that serve",
+                "Registered brokers that are not fenced",
             ),
             fenced_brokers: gauge(
                 "kafka_controller_kafkacontroller_fencedbrokercount",
                 "kafka.controller:type=KafkaController,name=FencedBrokerCount",
-                "Registered brokers that do not serve",
+                "Registered brokers that are fenced",
             ),
             topics: gauge(
                 "kafka_controller_kafkacontroller_globaltopiccount",
                 "kafka.controller:type=KafkaController,name=GlobalTopicCount",
-                "Topics of the cluster",
+                "Topics in the cluster",
             ),
             partitions: gauge(
                 "kafka_controller_kafkacontroller_globalpartitioncount",
                 "kafka.controller:type=KafkaController,name=GlobalPartitionCount",
-                "Partitions of the cluster",
+                "Partitions in the cluster",
             ),
             offline_partitions: gauge(
                 "kafka_controller_kafkacontroller_offlinepartitionscount",
@@ -75,18 +75,18 @@ impl ControllerGauges {
             imbalance: gauge(
                 "kafka_controller_kafkacontroller_preferredreplicaimbalancecount",
                 "kafka.controller:type=KafkaController,name=PreferredReplicaImbalanceCount",
-                "Partitions that another replica leads than the preferred one, or none",
+                "Partitions that are not led by their preferred replica",
             ),
             applied_index: gauge(
                 "kafka_controller_kafkacontroller_lastappliedrecordoffset",
                 "kafka.controller:type=KafkaController,name=LastAppliedRecordOffset",
-                "Index of the last applied entry of the controller log",
+                "Index of the last applied entry in the metadata log",
             ),
             unclean_elections: registry
                 .counters(
                     Description::new(
                         "kafka_controller_controllerstats_uncleanleaderelections_total",
-                        "Elections of a replica that may lack acknowledged records",
+                        "Elections of a leader that may be missing acknowledged records",
                     )
                     .kafka("kafka.controller:type=ControllerStats,name=UncleanLeaderElectionsPerSec"),
                 )
@@ -94,7 +94,7 @@ impl ControllerGauges {
         }
     }
 
-    /// Follows the controller, for ever.
+    /// Updates the metrics from the controller's state until the future is dropped.
     pub(super) async fn follow(mut self, controller: Controller, node: BrokerId) {
         let mut told = Elections::default();
         loop {
@@ -110,7 +110,8 @@ impl ControllerGauges {
         }
     }
 
-    /// Those since the last look have their mean time: most are of one proposal.
+    /// Records the elections since the previous update. Each is recorded with their mean latency, because they usually
+    /// belong to one proposal.
     fn tell(&self, before: Elections, now: Elections) {
         self.unclean_elections.add(now.unclean - before.unclean);
         let count = now.count - before.count;
@@ -120,7 +121,7 @@ impl ControllerGauges {
     }
 
     fn set(&self, image: &Image) {
-        let number = |count: usize| i64::try_from(count).expect("bounded by the limits of the metadata");
+        let number = |count: usize| i64::try_from(count).expect("metadata limits keep counts within i64");
         let fenced = image.brokers.values().filter(|broker| broker.is_fenced()).count();
         self.active_brokers.set(number(image.brokers.len() - fenced));
         self.fenced_brokers.set(number(fenced));
@@ -138,12 +139,12 @@ impl ControllerGauges {
     }
 }
 
-/// `None`: there was nothing.
+/// Returns the mean in microseconds, or `None` if `count` is 0.
 fn mean_micros(took: Duration, count: u64) -> Option<u64> {
     took.as_micros().checked_div(u128::from(count)).map(|mean| u64::try_from(mean).unwrap_or(u64::MAX))
 }
 
-/// One gauge under the names that the exporter gives it by Strimzi's rules, and by Confluent's.
+/// A gauge that is exported under two names, which match Strimzi's and Confluent's JMX exporter rules.
 struct Twice([Gauge; 2]);
 
 impl Twice {
@@ -152,7 +153,7 @@ impl Twice {
     }
 }
 
-/// The log of the controllers.
+/// The metrics of the Raft quorum.
 struct RaftGauges {
     leader: Twice,
     term: Twice,
@@ -173,7 +174,7 @@ impl RaftGauges {
         };
         let state = Description::new(
             "kafka_server_raftmetrics_current_state",
-            "1 for what this controller is: `leader`, `follower`, or `unattached` while it knows of no leader",
+            "1 for this controller's Raft state: `leader`, `follower`, or `unattached` if no leader is known",
         );
         let state = state.labels(&["current_state"]).kafka("kafka.server:type=raft-metrics,name=current-state");
         Self {
@@ -181,31 +182,32 @@ impl RaftGauges {
                 ["kafka_server_raftmetrics_current_leader", "kafka_server_raft_metrics_current_leader"],
                 Unit::One,
                 "kafka.server:type=raft-metrics,name=current-leader",
-                "node.id of the controller that leads, as this one knows it; -1 if there is none",
+                "The node.id of the Raft leader as known to this controller, or -1 if none is known",
             ),
             term: twice(
                 ["kafka_server_raftmetrics_current_epoch", "kafka_server_raft_metrics_current_epoch"],
                 Unit::One,
                 "kafka.server:type=raft-metrics,name=current-epoch",
-                "Term of the controllers' log",
+                "The current Raft term",
             ),
             high_watermark: twice(
                 ["kafka_server_raftmetrics_high_watermark", "kafka_server_raft_metrics_high_watermark"],
                 Unit::One,
                 "kafka.server:type=raft-metrics,name=high-watermark",
-                "Index behind the last entry of the controllers' log that is committed and applied here",
+                "The end offset of the metadata log entries that this controller has committed and applied",
             ),
             log_end: twice(
                 ["kafka_server_raftmetrics_log_end_offset", "kafka_server_raft_metrics_log_end_offset"],
                 Unit::One,
                 "kafka.server:type=raft-metrics,name=log-end-offset",
-                "Index behind the last entry of the controllers' log here",
+                "The end offset of this controller's metadata log",
             ),
             commit_micros: twice(
                 ["kafka_server_raftmetrics_commit_latency_avg", "kafka_server_raft_metrics_commit_latency_avg"],
                 Unit::Thousandth,
                 "kafka.server:type=raft-metrics,name=commit-latency-avg",
-                "Milliseconds until the latest entries of this controller were committed, on average; 0 while it does not lead",
+                "Mean commit latency of the most recent entries in milliseconds, or 0 if this controller is \
+                     not the leader",
             ),
             state: registry.gauges(state),
             shown_state: "",
@@ -218,7 +220,7 @@ impl RaftGauges {
         self.leader.set(i64::from(BrokerId::to_wire(leadership.leader)));
         self.term.set(i64::try_from(leadership.term).expect("terms stay below 2^63"));
         self.high_watermark.set(controller.commit_index().get() + 1);
-        // Of others a leader knows no more than it has itself.
+        // No voter is known to be ahead of this node, so the maximum is this node's own last index.
         let last = controller.voters().into_iter().filter_map(|(_, last)| last).max();
         self.log_end.set(last.map_or(0, |last| last.get() + 1));
         self.show_state(match leadership.leader {
@@ -252,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_controller_is_in_one_state_and_tells_how_long_its_latest_commits_took() {
+    fn raft_metrics_show_one_state_and_the_latest_commit_latency() {
         let registry = Registry::new();
         let mut raft = RaftGauges::new(&registry);
         let commits = |count, took| Commits { count, took: Duration::from_millis(took) };
@@ -273,7 +275,7 @@ mod tests {
         };
         assert_eq!(shown("unattached", commits(0, 0)), of("unattached", "0"));
         assert_eq!(shown(LEADER, commits(2, 3)), of(LEADER, "1.5"));
-        assert_eq!(shown(LEADER, commits(2, 3)), of(LEADER, "1.5"), "nothing came since");
+        assert_eq!(shown(LEADER, commits(2, 3)), of(LEADER, "1.5"), "the value is kept while nothing is committed");
         assert_eq!(shown("follower", commits(3, 9)), of("follower", "0"));
     }
 }

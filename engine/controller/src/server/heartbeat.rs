@@ -1,6 +1,7 @@
-//! BrokerHeartbeat: a broker keeps its session, and is unfenced or stopped as it wishes.
+//! Handles BrokerHeartbeat, with which a broker renews its session and requests unfencing, fencing or controlled
+//! shutdown.
 //!
-//! Sessions are soft state of the active controller, which fences by itself the brokers whose session ended.
+//! Sessions exist only in the memory of the active controller, which fences a broker when its session expires.
 
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
@@ -26,7 +27,7 @@ impl ControllerApi {
                 should_shut_down: answer.should_shut_down,
             },
             Err(refused) => {
-                debug!(%broker, %broker_epoch, "a heartbeat was refused: {refused}");
+                debug!(%broker, %broker_epoch, "rejected broker heartbeat: {refused}");
                 error(refused.code())
             }
         }

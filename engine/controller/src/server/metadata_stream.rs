@@ -1,21 +1,20 @@
-//! MetadataStream: what was applied here above the index that a broker has, by long poll; the whole image when that is
-//! too old.
+//! Handles MetadataStream, the long poll with which a broker fetches the metadata events after a given index.
 //!
-//! Invariant: an answer holds everything up to its commit index, whole entries only.
+//! If those events are no longer buffered, the broker receives the full image. A response contains only whole log
+//! entries and is complete up to its commit index.
 
 use std::time::Duration;
 
-use super::ApiError;
 use bytes::Bytes;
 use sakia_metadata::Event;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
 use sakia_protocol::messages::metadata_stream::{MetadataEvent, MetadataStreamRequest, MetadataStreamResponse};
 
-use super::ControllerApi;
+use super::{ApiError, ControllerApi};
 use crate::limits::STREAM_WAIT_MAX;
 
-/// Bytes of events in one answer, unless one entry alone is larger. The rest comes with the next.
+/// A response ends at the first entry boundary at which its events have reached this size.
 const STREAM_EVENT_BYTES_SOFT_MAX: usize = 8 << 20;
 
 impl ControllerApi {
@@ -32,12 +31,15 @@ impl ControllerApi {
         let from = MetadataIndex::from_wire(body.from_index);
         if let Some(from) = from {
             if from > self.controller.commit_index() && !self.controller.confirm().await {
-                // Another controller leads, and this one has not heard of it.
+                // Another controller has become the leader, and this one has not noticed yet.
                 return Err(ApiError::code(ErrorCode::NotController));
             }
             let commit = self.controller.commit_index();
             if from > commit {
-                return Err(ApiError::with_message(ErrorCode::OffsetOutOfRange, format!("the log ends at {commit}")));
+                return Err(ApiError::with_message(
+                    ErrorCode::OffsetOutOfRange,
+                    format!("the metadata log ends at index {commit}"),
+                ));
             }
             let wait = Duration::from_millis(u64::try_from(body.max_wait_ms).unwrap_or(0)).min(STREAM_WAIT_MAX);
             self.controller.wait_past(from, wait).await;
@@ -60,7 +62,8 @@ impl ControllerApi {
         })
     }
 
-    /// Only the active controller's image is complete, and only a registered process is told.
+    /// Checks that this controller is active, so that its image is current, and that the broker is registered with the
+    /// given epoch.
     fn check_reader(&self, body: &MetadataStreamRequest) -> Result<(), ApiError> {
         if !self.controller.is_active() {
             return Err(ApiError::code(ErrorCode::NotController));
@@ -72,7 +75,7 @@ impl ControllerApi {
     }
 }
 
-/// Events as far as they fit, cut between entries, and the index up to which they reach.
+/// Encodes whole entries up to the size limit. Also returns the index up to which the result is complete.
 fn encode_events(events: &[(MetadataIndex, Event)], commit: MetadataIndex) -> (Vec<MetadataEvent>, MetadataIndex) {
     let mut encoded: Vec<MetadataEvent> = Vec::with_capacity(events.len());
     let mut bytes = 0;
@@ -105,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_cut_between_entries_and_says_how_far_it_reaches() {
+    fn response_is_truncated_at_an_entry_boundary_and_reports_its_last_index() {
         let index = MetadataIndex::new;
         let events = [(index(3), large()), (index(4), large()), (index(4), large()), (index(6), large())];
         let (encoded, reaches) = encode_events(&events, index(9));

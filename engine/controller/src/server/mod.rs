@@ -1,12 +1,15 @@
-//! The controller process: the CONTROLLER listener over the metadata quorum.
+//! The controller process, which serves the CONTROLLER listener on top of the metadata quorum.
 //!
-//! Path: `connection` → here → `sakia_controller` (propose, apply) → the answer. Reading order: this file (process,
-//! dispatch), `registration` and `heartbeat` (brokers come, stay and go), `metadata_stream` (what they are told),
-//! `alter_partition`, `open_run` and `producer_ids` (what they ask), `create_topics`, `delete_topics`, `create_partitions`, `alter_configs`,
-//! `elect_leaders`, `describe_quorum` (what administrators ask, forwarded by brokers as received), `peers` (the other controllers).
+//! This file starts the process and dispatches requests to three groups of handlers:
 //!
-//! Invariant: whatever is answered as done is committed and applied here: a controller killed at any moment loses
-//! nothing that it answered. Requests of one connection are worked on at once; their answers leave in order.
+//! - Requests from brokers: `registration`, `heartbeat`, `metadata_stream`, `alter_partition`, `wal_epochs` and
+//!   `producer_ids`.
+//! - Admin requests that brokers forward: `create_topics`, `delete_topics`, `create_partitions`, `alter_configs`,
+//!   `elect_leaders` and `describe_quorum`.
+//! - Raft messages from other controllers: `peers`.
+//!
+//! A change is acknowledged only after it has been committed and applied, so it survives a controller crash. The
+//! requests of one connection are processed concurrently, and their responses are sent in request order.
 
 mod alter_configs;
 mod alter_partition;
@@ -33,7 +36,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use error::ApiError;
 use sakia_config::Settings;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Class, Listener, Signal, Task, random_bytes, spawn, timeout};
@@ -54,10 +56,11 @@ use crate::limits::PEER_MESSAGE_BYTES_MAX;
 use crate::{
     Command, CommandError, Controller, ControllerConfig, Decision, OpenError, PeerMessage, ProposeError, decide,
 };
+use error::ApiError;
 use gauges::ControllerGauges;
 use peers::VoterLines;
 
-/// Requests of clients that brokers send to the controller as they were received.
+/// The client requests that brokers forward to the controller unchanged.
 pub const FORWARDED: [ApiKey; 6] = [
     ApiKey::CreateTopics,
     ApiKey::DeleteTopics,
@@ -67,16 +70,16 @@ pub const FORWARDED: [ApiKey; 6] = [
     ApiKey::IncrementalAlterConfigs,
 ];
 
-/// Open connections of a controller's listener. Above it new ones are closed.
+/// The maximum number of open connections to a controller. Further connections are closed.
 const CONTROLLER_CONNECTIONS_MAX: usize = 4_000;
 
-/// How long a request waits for a controller that has just started to become active.
+/// How long a request waits for a newly started controller to become active.
 const ACTIVATION_MAX: Duration = Duration::from_secs(5);
 
-/// Topics in one admin request. Above it the request is refused.
+/// The maximum number of topics in one admin request. A larger request is rejected.
 const TOPICS_PER_REQUEST_MAX: usize = 10_000;
 
-/// Requests of the CONTROLLER listener with the versions served there.
+/// The requests that the CONTROLLER listener serves, each with its minimum and maximum version.
 pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::ApiVersions, 0, 4),
     (ApiKey::CreateTopics, 2, 7),
@@ -99,61 +102,61 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::RaftTransferLeader, 0, 0),
 ];
 
-/// Folder of the controller's log in the data folder: Kafka's name.
+/// The directory of the metadata log within the log directory. Kafka uses the same name.
 pub const LOG_FOLDER: &str = "__cluster_metadata-0";
 
-/// What a controller process starts with.
+/// The inputs of [`run`].
 pub struct ControllerProcess {
-    /// The process's settings.
+    /// The configuration of the process.
     pub settings: Arc<Settings>,
-    /// Where it is counted.
+    /// The registry for the controller's metrics.
     pub registry: Registry,
-    /// Holds the controller while it is open, for the status page.
+    /// Holds the controller while it runs, so that the status page can read it.
     pub opened: Rc<RefCell<Option<Controller>>>,
-    /// Asks it to stop cleanly when raised.
+    /// Raising this signal starts a clean shutdown.
     pub stop: Signal,
 }
 
-/// Why a controller process ends.
+/// The reason that a controller process failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ControllerError {
-    /// Its folder cannot be used.
+    /// The metadata log could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// A listener is no address.
-    #[error("listener {name}: `{host}` is no IP address; name hosts in controller.quorum.voters")]
+    /// A listener's host is not an IP address.
+    #[error("host `{host}` of listener {name} is not an IP address; use host names only in controller.quorum.voters")]
     Address { name: String, host: String },
-    /// Its port cannot be used.
-    #[error("the controller cannot listen on {address}: {source}")]
+    /// A listener could not be bound.
+    #[error("failed to listen on {address}: {source}")]
     Listen { address: SocketAddr, source: std::io::Error },
-    /// Its log failed while it ran (R6): nothing that was answered is lost, nothing more can be answered.
-    #[error("the log of the controller failed")]
+    /// The metadata log failed at run time (R6). No acknowledged change is lost, but no more can be made.
+    #[error("the metadata log failed; see the preceding error")]
     LogFailed,
 }
 
-/// Registers what a controller shows, for the page that lists it.
+/// Registers the controller's metrics without running a controller, to generate the metrics reference.
 pub fn register_gauges(registry: &Registry) {
     drop(ControllerGauges::new(registry));
 }
 
-/// Runs a controller until it is asked to stop. Main future of the control shard.
+/// Runs a controller until `stop` is raised. This is the main future of a controller's control shard.
 ///
 /// # Errors
-/// A sentence: it could not start, or its log failed.
-pub async fn run(process: ControllerProcess) -> Result<(), String> {
-    serve_until_stopped(process).await.map_err(|error| error.to_string())
-}
-
-async fn serve_until_stopped(process: ControllerProcess) -> Result<(), ControllerError> {
+/// Returns an error if the controller cannot start or its metadata log fails.
+pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     let ControllerProcess { settings, registry, opened, stop } = process;
-    let addresses: Vec<SocketAddr> = settings.controller_listeners.iter().map(address).collect::<Result<_, _>>()?;
+    let addresses: Vec<SocketAddr> =
+        settings.controller_listeners.iter().map(bind_address).collect::<Result<_, _>>()?;
     let config = ControllerConfig {
         session_timeout: settings.session_timeout,
         voters: settings.voters.iter().map(|voter| voter.id).collect(),
         ..ControllerConfig::new(settings.node_id, settings.folder.join(LOG_FOLDER))
     };
     if config.voters.len().is_multiple_of(2) {
-        warn!(voters = config.voters.len(), "an even number of controllers bears no more failures than one less");
+        warn!(
+            voters = config.voters.len(),
+            "an even number of controllers tolerates no more failures than one controller fewer"
+        );
     }
     let controller = Controller::open(config, Rc::new(VoterLines::new(&settings))).await?;
     *opened.borrow_mut() = Some(controller.clone());
@@ -180,8 +183,8 @@ async fn serve_until_stopped(process: ControllerProcess) -> Result<(), Controlle
     ended
 }
 
-/// A host name is not looked up: a listener binds an address or every address.
-fn address(listener: &sakia_config::Listener) -> Result<SocketAddr, ControllerError> {
+/// Returns the address to bind. Host names other than `localhost` are not resolved.
+fn bind_address(listener: &sakia_config::Listener) -> Result<SocketAddr, ControllerError> {
     let host = match listener.host.as_str() {
         "" => "0.0.0.0",
         "localhost" => "127.0.0.1",
@@ -207,13 +210,13 @@ fn listen(api: Rc<ControllerApi>, addresses: Vec<SocketAddr>) -> Result<Vec<Task
     let mut accepting = Vec::new();
     for address in addresses {
         let listener = Listener::bind(address).map_err(|source| ControllerError::Listen { address, source })?;
-        info!(address = %listener.local_addr(), "controller listens");
+        info!(address = %listener.local_addr(), "controller is listening");
         accepting.push(spawn(Class::Foreground, acceptor.clone().run(listener)));
     }
     Ok(accepting)
 }
 
-/// The requests of the CONTROLLER listener.
+/// The request handler of the CONTROLLER listener.
 struct ControllerApi {
     controller: Controller,
     settings: Arc<Settings>,
@@ -223,7 +226,8 @@ impl Dispatch for ControllerApi {
     type ConnectionState = ();
 
     fn start(self: Rc<Self>, request: Request, (): &()) -> LocalFuture<LocalFuture<Response>> {
-        // A task of its own: what waits for the log does not keep the next request of the connection from it.
+        // Each request runs in its own task, so one that waits for a commit does not delay the connection's next
+        // request.
         let answer: LocalFuture<Response> = Box::pin(spawn(Class::Foreground, self.answer(request)));
         Box::pin(ready(answer))
     }
@@ -262,17 +266,18 @@ impl ControllerApi {
         }
     }
 
-    /// Waits, not long, until this node is the active controller, or another leads: where they have just started one soon will.
+    /// Waits up to `ACTIVATION_TIMEOUT` for this node to become the active controller, which covers the first election
+    /// after startup. Fails as soon as another node is known to be the leader.
     async fn activation(&self) -> Result<(), ProposeError> {
         let decided = either(self.controller.wait_active(), self.controller.wait_other_leader());
         match timeout(ACTIVATION_MAX, decided).await {
-            // One that is cut off from the others knows nothing of what another decides by now.
+            // A leader that has lost contact with the quorum may have stale metadata, so it does not count as active.
             Ok(Either::Left(())) if self.controller.is_active() => Ok(()),
             _ => Err(ProposeError::NotActive { leader: self.controller.leader() }),
         }
     }
 
-    /// What the command would do now. A command that is refused as things stand does not get into the log.
+    /// Evaluates a command against the current image without proposing it, which keeps invalid commands out of the log.
     fn decision(&self, command: &Command) -> Result<Decision, CommandError> {
         let image = self.controller.image();
         decide(&image, MetadataIndex::new(image.index.get() + 1), command)
@@ -282,12 +287,12 @@ impl ControllerApi {
         self.decision(command).map(|decision| decision.events)
     }
 
-    /// Whether the command would be accepted now.
+    /// Checks that the command would be accepted in the current image.
     fn check(&self, command: &Command) -> Result<(), CommandError> {
         self.outcome(command).map(drop)
     }
 
-    /// Proposes what an administrator asked for, if it would be accepted now; returns when it is applied.
+    /// Validates and proposes an admin command, and waits until it has been applied.
     async fn propose(&self, command: impl Into<Command>) -> Result<(), ApiError> {
         let command = command.into();
         self.check(&command).map_err(|error| refusal(&error))?;
@@ -295,13 +300,13 @@ impl ControllerApi {
     }
 }
 
-/// Decodes a request, answers it, encodes the answer. A body that cannot be read closes the connection, as in Kafka.
+/// Decodes a request, runs its handler and encodes the response. As in Kafka, a malformed body closes the connection.
 async fn with<R, F>(request: &Request, act: impl FnOnce(R) -> F) -> Response
 where
     R: WireRequest,
     F: Future<Output = R::Response>,
 {
-    // What a broker forwards is a client's, whose trailing bytes are ignored; what brokers send themselves has none.
+    // Trailing bytes are tolerated only in forwarded requests, because some clients send them and brokers never do.
     let decoded = match FORWARDED.contains(&request.api_key) {
         true => decode_leading(&request.body(), request.api_version).map(|(body, _)| body),
         false => decode_exact(&request.body(), request.api_version),
@@ -310,7 +315,7 @@ where
         Ok(body) => encoded(request, request.api_version, &act(body).await),
         Err(error) => {
             let (name, version) = (request.api_key.name(), request.api_version);
-            Response::Close(format!("bad {name} request version {version}: {error}"))
+            Response::Close(format!("invalid {name} request version {version}: {error}"))
         }
     }
 }
@@ -318,19 +323,24 @@ where
 fn encoded(request: &Request, version: i16, body: &impl Encode) -> Response {
     match encode_response(request.api_key, version, request.correlation_id, body) {
         Ok(frame) => Response::Pieces(vec![frame]),
-        Err(error) => Response::Close(format!("could not encode the {} answer: {error}", request.api_key.name())),
+        Err(error) => Response::Close(format!("failed to encode the {} response: {error}", request.api_key.name())),
     }
 }
 
-/// An unknown version of ApiVersions gets our range in a form that every client reads; all else closes the connection.
+/// Handles an unsupported request or version. ApiVersions gets a version 0 response with the supported range, which
+/// every client can read. Any other request closes the connection.
 fn unserved(request: &Request) -> Response {
     match request.api_key {
         ApiKey::ApiVersions => encoded(request, 0, &versions(&SUPPORTED[..1], ErrorCode::UnsupportedVersion)),
-        key => Response::Close(format!("{} version {} is not served by a controller", key.name(), request.api_version)),
+        key => Response::Close(format!(
+            "{} version {} is not supported by the controller",
+            key.name(),
+            request.api_version
+        )),
     }
 }
 
-/// Private keys are not listed: tools would not know them.
+/// Builds an ApiVersions response. Sakia's private requests are omitted, because Kafka's tools do not know them.
 fn versions(rows: &[(ApiKey, i16, i16)], error: ErrorCode) -> ApiVersionsResponse {
     let listed = rows.iter().filter(|(key, ..)| !key.is_private());
     ApiVersionsResponse {
@@ -350,7 +360,8 @@ fn unproposed(error: &ProposeError) -> ApiError {
     ApiError::with_message(ErrorCode::from_wire(error.code()), error.to_string())
 }
 
-/// A random id whose text does not begin with a dash, which a command line would take for an option.
+/// Returns a random non-zero ID whose string form does not start with a dash, which a command line would parse as an
+/// option.
 fn random_uuid() -> Uuid {
     loop {
         let id = Uuid::from_bytes(random_bytes());
@@ -360,18 +371,22 @@ fn random_uuid() -> Uuid {
     }
 }
 
-/// Names that occur more than once.
+/// Returns the names that occur more than once.
 fn repeated<N: Ord + Clone>(names: impl Iterator<Item = N>) -> BTreeSet<N> {
     let mut seen = BTreeSet::new();
     names.filter(|name| !seen.insert(name.clone())).collect()
 }
 
-/// The topic that a request names.
+/// Looks up a topic by name, or returns `UNKNOWN_TOPIC_OR_PARTITION`.
 fn named_topic<'a>(image: &'a Image, name: &str) -> Result<&'a Arc<TopicImage>, ApiError> {
-    let unknown = || ApiError::with_message(ErrorCode::UnknownTopicOrPartition, format!("no topic is named {name}"));
+    let unknown = || ApiError::with_message(ErrorCode::UnknownTopicOrPartition, format!("unknown topic {name}"));
     image.topic_named(name).ok_or_else(unknown)
 }
 
 fn invalid_request(why: &str) -> ApiError {
     ApiError::with_message(ErrorCode::InvalidRequest, why)
+}
+
+fn invalid_config(message: impl Into<String>) -> ApiError {
+    ApiError::with_message(ErrorCode::InvalidConfig, message)
 }

@@ -1,6 +1,7 @@
-//! OpenRun: leaders begin to append where objects confirm acks=all (R14). StreamFloor: a broker will delete old objects of that kind.
+//! Handles the requests of brokers that lead `remote.wal.ack=object` partitions.
 //!
-//! Every check is made where the command is applied, in log order.
+//! A leader opens a WAL epoch before it appends (R14), and a broker raises the floor of its WAL stream before it
+//! deletes old objects. Both commands are validated in log order, when they are applied.
 
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionIndex, PartitionKey};
@@ -45,14 +46,14 @@ impl ControllerApi {
         let command = OpenRun { broker, broker_epoch, incarnation: body.incarnation_id, bucket, runs };
         let committed = self.controller.propose(command).await.map_err(|error| error.code())?;
         for (place, error) in committed.refused {
-            debug!(%broker, place, "a run was refused: {error}");
+            debug!(%broker, place, "rejected WAL epoch: {error}");
             codes[place] = error.code();
         }
         Ok(codes)
     }
 }
 
-/// A row as it is meant; `None` where a number is negative.
+/// Converts one entry of the request. Returns `None` if any number in it is negative.
 fn run(row: &open_run::NewRun) -> Option<NewRun> {
     Some(NewRun {
         key: PartitionKey { topic_id: row.topic_id, partition: PartitionIndex::from_wire(row.partition_index)? },

@@ -1,4 +1,4 @@
-//! The other controllers: connections to them, and answers to what they say. What is said only `sakia_controller` knows.
+//! The network transport for Raft messages between controllers. It treats message bodies as opaque bytes.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -16,12 +16,12 @@ use super::{ControllerApi, encoded};
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
 use crate::{PeerAnswer, PeerError, PeerMessage, Peers};
 
-/// Connections of this controller to the others.
+/// This controller's connections to the other voters.
 pub(super) struct VoterLines(BTreeMap<BrokerId, Lines>);
 
 struct Lines {
     entries: Rc<Peer>,
-    /// Heartbeats and elections: what waits for the log does not delay them.
+    /// Carries heartbeats and votes, so that appends that wait for the disk do not delay them.
     pulse: Rc<Peer>,
     snapshots: Rc<Peer>,
 }
@@ -45,7 +45,7 @@ impl VoterLines {
 
 impl Peers for VoterLines {
     fn ask(&self, voter: BrokerId, message: PeerMessage, body: Bytes, limit: Duration) -> PeerAnswer {
-        let lines = self.0.get(&voter).expect("only voters are asked");
+        let lines = self.0.get(&voter).expect("messages are sent only to voters");
         let (peer, key) = match message {
             PeerMessage::AppendEntries => (&lines.entries, ApiKey::RaftAppendEntries),
             PeerMessage::Heartbeat => (&lines.pulse, ApiKey::RaftAppendEntries),

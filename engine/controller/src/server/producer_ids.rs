@@ -1,4 +1,4 @@
-//! AllocateProducerIds: a block of producer ids for one broker process.
+//! Handles AllocateProducerIds, which gives a broker a block of producer IDs.
 
 use sakia_metadata::Event;
 use sakia_protocol::api::error::ErrorCode;
@@ -28,8 +28,8 @@ impl ControllerApi {
         self.activation().await.map_err(code)?;
         let committed = self.controller.propose(AllocateProducerIds { broker, broker_epoch }).await.map_err(code)?;
         let Some(Event::ProducerIdsAllocated(block)) = committed.events.first() else {
-            unreachable!("an accepted allocation gives a block");
+            unreachable!("AllocateProducerIds always emits ProducerIdsAllocated");
         };
-        Ok((block.first, i32::try_from(block.count).expect("a block has a thousand ids")))
+        Ok((block.first, i32::try_from(block.count).expect("the block size fits in i32")))
     }
 }

@@ -1,4 +1,4 @@
-//! BrokerRegistration: a broker process makes itself known and gets its broker epoch.
+//! Handles BrokerRegistration, which registers a broker process and assigns its broker epoch.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ impl ControllerApi {
         let (error, epoch) = match self.registered(body).await {
             Ok(epoch) => (ErrorCode::None, Some(epoch)),
             Err(code) => {
-                info!(broker, code = code.name(), "a broker was not registered");
+                info!(broker, code = code.name(), "rejected broker registration");
                 (code, None)
             }
         };
@@ -35,14 +35,19 @@ impl ControllerApi {
         self.activation().await.map_err(code)?;
         let cluster_id = self.controller.image().cluster_id.clone();
         if !body.cluster_id.is_empty() && body.cluster_id != cluster_id {
-            warn!(broker = body.broker_id, theirs = body.cluster_id, ours = cluster_id, "a broker of another cluster");
+            warn!(
+                broker = body.broker_id,
+                broker_cluster_id = body.cluster_id,
+                cluster_id,
+                "broker belongs to another cluster"
+            );
             return Err(ErrorCode::InconsistentClusterId);
         }
         let (incarnation, index) = (body.metadata_incarnation, MetadataIndex::from_wire(body.metadata_index));
         let command = command(body)?;
         let is_older = |seen: &MetadataIndex| is_older_copy(&self.controller.image(), incarnation, *seen);
         if index.is_some_and(|seen| is_older(&seen)) && !self.controller.confirm().await {
-            // Another controller leads, and this one has not heard of it.
+            // Another controller has become the leader, and this one has not noticed yet.
             return Err(ErrorCode::NotController);
         }
         if let Some(seen) = index.filter(is_older) {
@@ -52,28 +57,31 @@ impl ControllerApi {
         self.controller.register(command).await.map_err(code)
     }
 
-    /// Rule: R13. A broker has seen entries that this log does not hold: its folder was replaced by an older copy, or has lost
-    /// its end. What they decided is unknown, so nothing that they may have named is named again.
+    /// Starts a new incarnation because a broker has seen entries that this metadata log does not contain (R13).
+    ///
+    /// The log was restored from an older copy or lost its tail. The lost entries are unknown, so no identifier that
+    /// they may have assigned can be reused.
     async fn begin_incarnation(&self, broker: BrokerId, seen: MetadataIndex) -> Result<(), ProposeError> {
         let image = self.controller.image();
         error!(
             %broker, %seen, index = %image.index,
-            "this controller's log ends before what a broker has seen: its folder is an older copy; topics and in-sync \
-             replicas since then are forgotten, brokers keep all their folders; to have them back, stop the controller and \
-             all brokers and put the newest copy of the folder in place"
+            "the metadata log ends before an entry that a broker has seen, so it is an older copy. Later \
+                 topics and ISR changes are lost, but brokers keep all their partition directories. To recover \
+                 them, stop the controller and all brokers, and restore the newest copy of the metadata log"
         );
         let command = BeginIncarnation { before: image.incarnation, incarnation: random_uuid() };
         match self.controller.propose(command).await {
             Ok(_) => Ok(()),
-            // Another broker said it first.
+            // A concurrent registration has already started the new incarnation.
             Err(_) if self.controller.image().incarnation != image.incarnation => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Elections follow the cluster's value of min.insync.replicas, leaders that of their settings: the controller must
-    /// have it in its log before a topic exists, and no topic exists before the first registration. The settings file
-    /// is the only place where the value can be set for the whole cluster.
+    /// Writes this controller's `min.insync.replicas` to the metadata log as the cluster default.
+    ///
+    /// Elections use the value in the log, so it must be there before the first topic is created, which cannot happen
+    /// before the first registration. `server.properties` is the only source of the cluster default.
     async fn publish_min_insync(&self) -> Result<(), ProposeError> {
         let wanted = self.settings.topic_defaults.min_insync;
         let image = self.controller.image();
@@ -82,14 +90,14 @@ impl ControllerApi {
         if is_known {
             return Ok(());
         }
-        info!(value = wanted, "min.insync.replicas of the cluster");
+        info!(value = wanted, "setting the cluster default of min.insync.replicas");
         let (name, value) = (MIN_INSYNC.to_owned(), wanted.to_string());
         let changes = vec![ConfigChange { name, operation: ConfigOperation::Set, value }];
         self.controller.propose(SetConfigs { resource: ConfigResource::Cluster, changes }).await.map(|_| ())
     }
 }
 
-/// A log that lacks committed entries of its own incarnation.
+/// Returns whether the metadata log is missing committed entries of its own incarnation.
 fn is_older_copy(image: &Image, incarnation: Uuid, seen: MetadataIndex) -> bool {
     incarnation == image.incarnation && seen > image.index && !is_planted(Planted::OldImageBelieved)
 }
@@ -123,7 +131,7 @@ fn command(body: BrokerRegistrationRequest) -> Result<RegisterBroker, ErrorCode>
     })
 }
 
-/// Linux writes 32 hexadecimal digits with dashes.
+/// Parses a Linux boot ID, which consists of 32 hexadecimal digits separated by dashes.
 fn parse_boot_id(text: &str) -> Option<Uuid> {
     let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
@@ -140,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn boot_ids_are_read_as_linux_writes_them() {
+    fn linux_boot_id_is_parsed() {
         let id = parse_boot_id("00112233-4455-6677-8899-aabbccddeeff").unwrap();
         assert_eq!(id.as_bytes()[..4], [0, 0x11, 0x22, 0x33]);
         assert_eq!(id.as_bytes()[15], 0xff);
@@ -151,18 +159,18 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_ends_before_what_a_broker_saw_of_it_is_an_older_copy() {
+    fn log_that_ends_before_an_index_seen_by_a_broker_is_an_older_copy() {
         let mut image = Image::default();
         image.advance(MetadataIndex::new(50));
         image.incarnation = Uuid::from_bytes([1; 16]);
         assert!(is_older_copy(&image, image.incarnation, MetadataIndex::new(51)));
         assert!(!is_older_copy(&image, image.incarnation, MetadataIndex::new(50)));
         let other = Uuid::from_bytes([2; 16]);
-        assert!(!is_older_copy(&image, other, MetadataIndex::new(51)), "a new one has begun already");
+        assert!(!is_older_copy(&image, other, MetadataIndex::new(51)), "a new incarnation has already started");
     }
 
     #[test]
-    fn a_registration_without_listener_or_with_a_reversed_feature_is_refused() {
+    fn registration_without_listeners_or_with_an_inverted_feature_range_is_rejected() {
         use sakia_protocol::messages::broker_registration as wire;
         let listener = wire::Listener { name: "PLAINTEXT".into(), host: "b1".into(), port: 9092, security_protocol: 0 };
         let good = BrokerRegistrationRequest {

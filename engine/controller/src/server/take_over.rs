@@ -1,8 +1,8 @@
-//! Partitions whose brokers are all gone, and whose records the bucket has: another broker takes them over (R21).
+//! Reassigns offline `remote.wal.ack=object` partitions to live brokers (R21).
 //!
-//! Path: this controller's own look → a partition without a live replica for `remote.wal.object.move.after.ms` → the metadata log → the
-//! new replica finds itself leader, seals the stream of the last one and reads what it lacks, which is everything.
-//! Invariant: only where objects confirm acks=all. The replica that makes room is none any more when it comes back, and deletes its folder.
+//! Once such a partition has had no live replica for `remote.wal.object.move.after.ms`, the controller makes another
+//! broker its leader. That broker seals the previous leader's WAL stream and recovers all records from the object
+//! store. If the replaced broker returns, it is no longer a replica and deletes its copy of the partition.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -20,17 +20,18 @@ use crate::command::{TakeOver, TakenOver};
 use crate::placement::{Wanted, place, seed};
 use crate::server::elect_leaders::ELECTIONS_PER_ENTRY_MAX;
 
-/// How often the controller looks for partitions without a live replica that the bucket holds.
+/// The maximum interval between checks for offline partitions.
 const TAKE_OVER_LOOK: Duration = Duration::from_secs(10);
 
 impl ControllerApi {
-    /// Gives partitions without a live replica to other brokers, for ever.
+    /// Periodically reassigns the partitions that have been offline for `after`, while this controller is active.
     pub(super) async fn take_over(self: Rc<Self>, after: Duration) {
         let mut since: BTreeMap<PartitionKey, Moment> = BTreeMap::new();
         loop {
             sleep((after / 2).clamp(Duration::from_secs(1), TAKE_OVER_LOOK)).await;
             let image = self.controller.image();
-            // Where all brokers were stopped, the others get their time once the first is back.
+            // If all brokers are down, the timers restart when the first one returns, so that the others have time to
+            // follow.
             if !self.controller.is_active() || image.active_brokers().next().is_none() {
                 since.clear();
                 continue;
@@ -50,16 +51,17 @@ impl ControllerApi {
                     warn!(
                         partitions = moved,
                         ?after,
-                        "no replica was live for so long: other brokers take over from the bucket"
+                        "reassigned offline partitions to other brokers, which will recover them from the \
+                             remote WAL"
                     );
                 }
-                Err(why) => info!("partitions without a live replica stay: {why}"),
+                Err(error) => info!(%error, partitions = count, "failed to reassign offline partitions"),
             }
         }
     }
 }
 
-/// Partitions that nobody leads although the bucket has all of them. Pure.
+/// Returns the leaderless partitions that can be recovered from the object store.
 fn left_alone(image: &Image) -> impl Iterator<Item = PartitionKey> {
     image
         .partitions()
@@ -67,7 +69,7 @@ fn left_alone(image: &Image) -> impl Iterator<Item = PartitionKey> {
         .map(|(key, _)| key)
 }
 
-/// The next leader of one, if there is a broker whose bucket may confirm it: the one whose turn it is, else the next that may. Pure.
+/// Chooses a new leader for a partition: the first broker in placement order whose object stores support it.
 fn taken_over(image: &Image, key: PartitionKey) -> Option<TakenOver> {
     let record = image.partition(&key)?;
     let wanted = Wanted { first: key.partition.index(), count: image.active_brokers().count(), replication: 1 };
@@ -75,7 +77,8 @@ fn taken_over(image: &Image, key: PartitionKey) -> Option<TakenOver> {
     in_turn.into_iter().flatten().find_map(|to| {
         let mut replicas = vec![to];
         replicas.extend(record.replicas.iter().copied().filter(|broker| *broker != to).take(record.replicas.len() - 1));
-        // The others were asked when they got it. One that has ended soon after its last start had not found that out again.
+        // Only the new replica is checked. The others passed the check when they were assigned, and one that crashed
+        // soon after starting may not have reported its feature level again.
         let level = image.brokers.get(&to)?.features.get(CONFIRMING_FEATURE)?.max;
         let may_confirm = level >= level_needed(replicas.len());
         may_confirm.then_some(TakenOver { key, partition_epoch: record.partition_epoch, replicas })
@@ -110,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_goes_to_a_broker_whose_bucket_may_confirm_it_whoever_is_next() {
+    fn partition_is_reassigned_to_a_broker_that_supports_object_ack() {
         let [gone, without, with] = [1, 2, 3].map(BrokerId::new);
         let mut image = Image::default();
         image.brokers.insert(gone, broker(Standing::Fenced, 0));

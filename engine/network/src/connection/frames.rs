@@ -1,8 +1,6 @@
-//! What a peer sends, frame by frame.
+//! Splits a connection's byte stream into length-prefixed frames.
 //!
-//! Path: from the stream to `read_requests`.
-//!
-//! Invariant: nothing is allocated for a frame before its length was checked.
+//! No memory is allocated for a frame until its length has been validated.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -13,30 +11,30 @@ use sakia_protocol::header::LENGTH_BYTES;
 
 use super::{Answers, ConnectionLimits, Ended};
 
-/// Largest single read of a busy connection.
+/// The largest read size of a busy connection.
 pub const RECEIVE_BYTES_MAX: usize = 256 << 10;
 const _: () = assert!(RECEIVE_BYTES_MIN <= RECEIVE_BYTES_MAX);
 
-/// First read of an idle connection: idle connections must cost little.
+/// The initial read size. It is small so that idle connections use little memory.
 pub const RECEIVE_BYTES_MIN: usize = 4 << 10;
 
-/// Splits the stream into frames.
+/// Reads request frames from a stream.
 pub(super) struct Frames {
     stream: Stream,
     answers: Rc<Answers>,
     buffer: BytesMut,
-    /// Size of the next read: grows while reads fill it.
+    /// The size of the next read. It doubles whenever a read fills the buffer.
     read_bytes: usize,
 }
 
 impl Frames {
-    /// Nothing has come yet.
     pub(super) fn new(stream: &Stream, answers: &Rc<Answers>) -> Self {
         let (stream, answers) = (stream.clone(), answers.clone());
         Self { stream, answers, buffer: BytesMut::new(), read_bytes: RECEIVE_BYTES_MIN }
     }
 
-    /// The next frame without its length. Cost: no copy unless a frame straddles two buffers, then its head once.
+    /// Returns the next frame without its length prefix. Nothing is copied unless a frame spans two buffers, in which
+    /// case its first part is copied once.
     pub(super) async fn next(&mut self, limits: ConnectionLimits) -> Result<Bytes, Ended> {
         loop {
             if let Some(len) = self.frame_len(limits)? {
@@ -72,7 +70,7 @@ impl Frames {
             if let Ok(received) = timeout(left, receiving.as_mut()).await {
                 break received;
             }
-            // Who takes an answer is not silent, however long that lasts.
+            // A peer that is reading a response is not idle, however long that takes.
             let taken = self.answers.taken.get();
             if taken <= silent_since {
                 return Err(Ended::Gone);
@@ -92,14 +90,14 @@ impl Frames {
     }
 }
 
-/// Makes room for the next receive: for what the frame at the front lacks, and for a whole read. What is there of a large frame
-/// is not moved for the sake of what may follow it.
+/// Reserves space for the `needed` bytes of the current frame and for a read of `read_bytes`. A partly received large
+/// frame is never moved just to make space for the data after it.
 pub(crate) fn make_room(buffer: &mut BytesMut, needed: usize, read_bytes: usize) {
     buffer.reserve(if buffer.len() > read_bytes { needed } else { needed.max(read_bytes) });
 }
 
-/// Takes the frame at the front of `buffer`. Memory that a large one needed goes with it: a connection that stays open
-/// would receive into it ever after, and hold it while it is idle.
+/// Removes the first frame from `buffer`. A large frame takes its allocation with it, because the connection would
+/// otherwise reuse that allocation and hold it even while idle.
 fn split_frame(buffer: &mut BytesMut, len: usize) -> Bytes {
     let frame = buffer.split_to(len).freeze();
     if len > RECEIVE_BYTES_MAX {
@@ -108,11 +106,11 @@ fn split_frame(buffer: &mut BytesMut, len: usize) -> Bytes {
     frame
 }
 
-/// What the first bytes look like, when they are no Kafka frame.
+/// Guesses the protocol of a peer whose first bytes are not a valid frame length.
 fn foreign_protocol(head: &[u8; LENGTH_BYTES]) -> &'static str {
     match head {
         b"GET " | b"POST" | b"PUT " | b"HEAD" | b"OPTI" => "HTTP request on a Kafka listener",
-        [0x16, 0x03, ..] => "TLS hello on a PLAINTEXT listener",
+        [0x16, 0x03, ..] => "TLS handshake on a PLAINTEXT listener",
         _ => "not a Kafka request",
     }
 }
@@ -121,27 +119,27 @@ fn foreign_protocol(head: &[u8; LENGTH_BYTES]) -> &'static str {
 mod tests {
     use super::*;
 
-    /// Room of a connection's buffer once its frame is answered and the next receive has been prepared.
+    /// Returns the buffer's capacity after a frame of `len` bytes was dropped and the next read was prepared.
     fn room_after(len: usize) -> usize {
         let mut buffer = BytesMut::with_capacity(len + 3);
         buffer.resize(len, 7);
         buffer.extend_from_slice(&[1, 2, 3]);
         let frame = split_frame(&mut buffer, len);
-        assert!(frame.len() == len && frame.iter().all(|byte| *byte == 7), "the whole frame");
+        assert!(frame.len() == len && frame.iter().all(|byte| *byte == 7), "the frame is complete");
         drop(frame);
         buffer.reserve(RECEIVE_BYTES_MIN);
-        assert_eq!(buffer[..], [1, 2, 3], "the next frame begins there");
+        assert_eq!(buffer[..], [1, 2, 3], "the start of the next frame is retained");
         buffer.capacity()
     }
 
     #[test]
-    fn memory_of_a_large_frame_does_not_stay_with_its_connection() {
-        assert!(room_after(16 << 20) <= 2 * RECEIVE_BYTES_MIN, "{} bytes of room", room_after(16 << 20));
-        assert!(room_after(RECEIVE_BYTES_MAX) >= RECEIVE_BYTES_MAX, "usual memory is received into again");
+    fn connection_releases_the_memory_of_a_large_frame() {
+        assert!(room_after(16 << 20) <= 2 * RECEIVE_BYTES_MIN, "capacity is {} bytes", room_after(16 << 20));
+        assert!(room_after(RECEIVE_BYTES_MAX) >= RECEIVE_BYTES_MAX, "a buffer of normal size is reused");
     }
 
     #[test]
-    fn a_large_frame_stays_where_it_is_until_it_is_whole() {
+    fn large_frame_is_not_moved_while_it_is_received() {
         const LENGTH: usize = 3 << 20;
         let mut buffer = BytesMut::from(&[7_u8; LENGTH_BYTES][..]);
         make_room(&mut buffer, LENGTH - LENGTH_BYTES, RECEIVE_BYTES_MIN);

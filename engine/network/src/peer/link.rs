@@ -1,6 +1,6 @@
-//! One connection to a peer: what was sent and not answered, and the task that reads answers.
+//! One connection to a peer, with its in-flight requests and the task that reads responses.
 //!
-//! Invariant: every request that was handed to a link gets an answer or `Disconnected`; a closed link stays closed.
+//! Every request that is sent gets either a response or `Disconnected`. A closed connection is never reopened.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,16 +16,16 @@ use sakia_protocol::header::LENGTH_BYTES;
 use super::{Broken, IN_FLIGHT_MAX, Job};
 use crate::connection::make_room;
 
-/// First receive; grows while receives fill it.
+/// The initial read size. It doubles whenever a read fills the buffer.
 const RECEIVE_BYTES_MIN: usize = 4 << 10;
 
-/// Largest receive.
+/// The maximum read size.
 const RECEIVE_BYTES_MAX: usize = 1 << 20;
 
-/// How long a peer that was dropped waits for what it had sent.
+/// How long a dropped client waits for the responses to its in-flight requests.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 
-/// A connection. Dropped, it is closed and its reading ends.
+/// A connection to a peer. Dropping it closes the connection and cancels the reader task.
 pub(super) struct Link {
     shared: Rc<Shared>,
     _reading: Task<()>,
@@ -36,9 +36,9 @@ struct Shared {
     answer_bytes_max: usize,
     sent: RefCell<BTreeMap<i32, Sent>>,
     closed: Cell<bool>,
-    /// An answer came, or the link closed.
+    /// Notified when a response arrives or the connection closes.
     room: Wake,
-    /// Something was sent.
+    /// Notified when a request is sent or the connection closes, so that deadlines are checked again.
     watch: Wake,
 }
 
@@ -65,31 +65,34 @@ impl Link {
         self.shared.closed.get()
     }
 
-    /// Sends a request once there is room for it.
+    /// Sends a request once the number of in-flight requests is below the limit.
     pub(super) async fn send(&self, job: Job) {
         let shared = &self.shared;
         while shared.sent.borrow().len() >= IN_FLIGHT_MAX && !shared.closed.get() {
             shared.room.wait().await;
         }
         if shared.closed.get() {
-            let _ = job.reply.send(Err(Broken::Unreachable("the connection broke before it was sent".to_owned())));
+            let _ = job
+                .reply
+                .send(Err(Broken::Unreachable("the connection was lost before the request was sent".to_owned())));
             return;
         }
-        // Its time was up while it waited for room. Begun now, it would be cut short, and cost all the others their connection.
+        // The request timed out while it waited. Starting to send it now would leave a partial frame, which would close
+        // the connection for all other requests.
         if now() >= job.deadline {
             return;
         }
         let Job { correlation_id, parts, deadline, reply } = job;
         let earlier = shared.sent.borrow_mut().insert(correlation_id, Sent { deadline, reply });
-        assert!(earlier.is_none(), "correlation id {correlation_id} is in flight already");
+        assert!(earlier.is_none(), "correlation ID {correlation_id} is already in flight");
         shared.watch.wake();
-        // A send that was cut short leaves the stream in the middle of a frame.
+        // An incomplete send leaves the stream in the middle of a frame.
         if !matches!(timeout(deadline - now(), shared.stream.send_all(parts)).await, Ok(Ok(()))) {
             shared.close();
         }
     }
 
-    /// Waits until everything sent is answered, but not long.
+    /// Waits up to `DRAIN_TIMEOUT` for all in-flight requests to complete.
     pub(super) async fn drain(&self) {
         let answered = async {
             while !self.shared.sent.borrow().is_empty() && !self.is_closed() {
@@ -107,11 +110,11 @@ impl Drop for Link {
 }
 
 impl Shared {
-    /// Reads answers until the connection breaks or an answer is overdue.
+    /// Reads responses until the connection fails or a request times out.
     async fn run(self: Rc<Self>) {
         either(self.read_answers(), self.watch_deadlines()).await;
         self.close();
-        // The system ends the connection with its last handle; this says so to the peer at once.
+        // Shut down explicitly, because the socket would otherwise stay open until its last handle is dropped.
         let _ = self.stream.shutdown().await;
     }
 
@@ -142,13 +145,13 @@ impl Shared {
         }
     }
 
-    /// Length of the first frame with its length field, once that is there.
+    /// Returns the size of the first frame, including its length prefix, once the prefix has been received.
     fn frame_len(&self, buffer: &BytesMut) -> Result<Option<usize>, Closed> {
         let Some(head) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
         match usize::try_from(i32::from_be_bytes(*head)) {
             Ok(len) if (4..=self.answer_bytes_max).contains(&len) => Ok(Some(LENGTH_BYTES + len)),
             _ => {
-                tracing::warn!(peer = %self.stream.peer(), "an answer's length is out of bounds");
+                tracing::warn!(peer = %self.stream.peer(), "closing connection to peer: response size is out of range");
                 Err(Closed)
             }
         }
@@ -156,21 +159,21 @@ impl Shared {
 
     fn answer(&self, frame: BytesMut) -> Result<(), Closed> {
         let head = frame.get(LENGTH_BYTES..LENGTH_BYTES + 4).and_then(|bytes| bytes.try_into().ok());
-        let correlation_id = i32::from_be_bytes(head.expect("a frame has at least its correlation id"));
+        let correlation_id = i32::from_be_bytes(head.expect("a frame is long enough to contain a correlation ID"));
         let Some(sent) = self.sent.borrow_mut().remove(&correlation_id) else {
             if self.closed.get() {
                 return Err(Closed);
             }
-            tracing::warn!(peer = %self.stream.peer(), correlation_id, "an answer to nothing that was asked");
+            tracing::warn!(peer = %self.stream.peer(), correlation_id, "closing connection to peer: response has an unknown correlation ID");
             return Err(Closed);
         };
-        // The caller may have gone.
+        // The caller may have stopped waiting.
         let _ = sent.reply.send(Ok(frame));
         self.room.wake();
         Ok(())
     }
 
-    /// Returns when a request was not answered in time, or the link is closed.
+    /// Returns when an in-flight request times out or the connection is closed.
     async fn watch_deadlines(&self) {
         while !self.closed.get() {
             let earliest = self.sent.borrow().values().map(|sent| sent.deadline).min();
@@ -195,5 +198,5 @@ impl Shared {
     }
 }
 
-/// The connection cannot be used further.
+/// The connection is no longer usable.
 struct Closed;

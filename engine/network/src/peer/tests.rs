@@ -1,4 +1,4 @@
-//! Claims about requests to one peer, in the simulated world.
+//! Simulator tests of the peer client.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -31,14 +31,14 @@ async fn call(peer: &Peer, broker_id: i32) -> Result<i64, RpcError> {
     peer.call(&request(broker_id), 0, SECOND).await.map(|answer| answer.producer_id_start)
 }
 
-/// One request as the server reads it.
+/// A request as the test server decodes it.
 #[derive(Clone, Copy)]
 struct Asked {
     correlation_id: i32,
     broker_id: i32,
 }
 
-/// The next request of a stream; `None` at its end.
+/// Reads the next request, or returns `None` at the end of the stream.
 async fn next(stream: &Stream, buffer: &mut BytesMut) -> Option<Asked> {
     loop {
         if let Some(head) = buffer.first_chunk::<4>() {
@@ -62,7 +62,7 @@ async fn next(stream: &Stream, buffer: &mut BytesMut) -> Option<Asked> {
     }
 }
 
-/// Ten times the broker id that was sent.
+/// Builds a response whose first producer ID is ten times the request's broker ID.
 fn answer(asked: Asked) -> Bytes {
     let body = AllocateProducerIdsResponse {
         producer_id_start: i64::from(asked.broker_id) * 10,
@@ -76,7 +76,7 @@ async fn listen() -> Listener {
 }
 
 #[test]
-fn answers_are_matched_whatever_their_order_and_more_than_the_bound_wait() {
+fn responses_are_matched_in_any_order_and_in_flight_requests_are_limited() {
     let world = World::new(1);
     let (server, client) = (world.machine("server"), world.machine("client"));
     let count = i32::try_from(IN_FLIGHT_MAX).unwrap() * 3;
@@ -87,7 +87,7 @@ fn answers_are_matched_whatever_their_order_and_more_than_the_bound_wait() {
         for _ in 0..count {
             held.push(next(&stream, &mut buffer).await.unwrap());
             most = most.max(held.len());
-            // Answers go out backwards once nothing more comes.
+            // Once the client reaches its in-flight limit, respond in reverse order.
             if held.len() == IN_FLIGHT_MAX {
                 sleep(Duration::from_millis(50)).await;
                 for asked in held.drain(..).rev() {
@@ -118,7 +118,7 @@ fn answers_are_matched_whatever_their_order_and_more_than_the_bound_wait() {
 }
 
 #[test]
-fn a_request_without_an_answer_ends_in_time_and_the_next_one_gets_a_new_connection() {
+fn unanswered_request_times_out_and_the_next_one_reconnects() {
     let world = World::new(2);
     let (server, client) = (world.machine("server"), world.machine("client"));
     let connections = Rc::new(Cell::new(0));
@@ -157,7 +157,7 @@ fn a_request_without_an_answer_ends_in_time_and_the_next_one_gets_a_new_connecti
 }
 
 #[test]
-fn a_request_whose_time_is_up_before_there_is_room_costs_the_others_nothing() {
+fn request_that_times_out_before_it_is_sent_does_not_close_the_connection() {
     let world = World::new(6);
     let (server, client) = (world.machine("server"), world.machine("client"));
     let serving = world.spawn_client(&server, async move {
@@ -166,7 +166,7 @@ fn a_request_whose_time_is_up_before_there_is_room_costs_the_others_nothing() {
         while held.len() < IN_FLIGHT_MAX {
             held.push(next(&stream, &mut buffer).await.unwrap());
         }
-        // The one that waits for room is given up meanwhile.
+        // The request that waits for an in-flight slot times out during this sleep.
         sleep(SECOND * 3).await;
         for asked in held {
             if stream.send(answer(asked)).await.is_err() {
@@ -200,7 +200,7 @@ fn a_request_whose_time_is_up_before_there_is_room_costs_the_others_nothing() {
 }
 
 #[test]
-fn a_peer_that_is_away_is_reached_when_it_comes() {
+fn client_connects_once_an_unreachable_peer_starts() {
     let world = World::new(3);
     let (server, client) = (world.machine("server"), world.machine("client"));
     let address = peer_of(&server);
@@ -217,7 +217,7 @@ fn a_peer_that_is_away_is_reached_when_it_comes() {
     });
     world.run_for(SECOND * 5);
     let tries = log.borrow().len();
-    assert!((3..60).contains(&tries), "pauses grow and have a bound: {tries} tries in 5 s");
+    assert!((3..60).contains(&tries), "backoff must grow up to a limit: {tries} attempts in 5 s");
     assert!(log.borrow().iter().all(|error| matches!(error, RpcError::Unreachable { .. })), "{:?}", log.borrow());
     let serving = world.spawn_client(&server, async move {
         let (stream, _) = listen().await.accept().await.unwrap();
@@ -231,14 +231,14 @@ fn a_peer_that_is_away_is_reached_when_it_comes() {
 }
 
 #[test]
-fn a_broken_connection_fails_what_was_sent_and_nothing_else() {
+fn lost_connection_fails_only_in_flight_requests() {
     let world = World::new(4);
     let (server, client) = (world.machine("server"), world.machine("client"));
     let serving = world.spawn_client(&server, async move {
         let listener = listen().await;
         let (stream, _) = listener.accept().await.unwrap();
         next(&stream, &mut BytesMut::new()).await.unwrap();
-        // The length of an answer that nobody can hold.
+        // Send a response length that exceeds the limit.
         stream.send(Bytes::from_static(&[0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0])).await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();
         let asked = next(&stream, &mut BytesMut::new()).await.unwrap();
@@ -257,7 +257,7 @@ fn a_broken_connection_fails_what_was_sent_and_nothing_else() {
 }
 
 #[test]
-fn a_forwarded_request_comes_back_with_its_own_correlation_id() {
+fn forwarded_response_has_the_original_correlation_id() {
     let world = World::new(5);
     let (server, client) = (world.machine("server"), world.machine("client"));
     let serving = world.spawn_client(&server, async move {
@@ -291,5 +291,5 @@ fn a_forwarded_request_comes_back_with_its_own_correlation_id() {
         assert_eq!(*frame, answer(Asked { correlation_id: 77, broker_id }));
     }
     world.run_until(MINUTE, |_| serving.is_done()).unwrap();
-    assert_eq!(serving.take(), Some(vec![0, 1]), "no two requests of a connection share an id");
+    assert_eq!(serving.take(), Some(vec![0, 1]), "correlation IDs on a connection are unique");
 }

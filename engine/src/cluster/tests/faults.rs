@@ -1,4 +1,4 @@
-//! What happens when brokers or the controller fall silent, are killed, or are not who they say.
+//! Tests of broker and controller crashes, network partitions and conflicting identities.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,14 +20,14 @@ use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsReques
 use super::harness::{Cluster, FakeBroker, SECOND, plain};
 use crate::cluster::messages::ControlMessage;
 
-/// The broker that leads the first partition of a topic, and the other one.
+/// Returns the leader of the topic's first partition, followed by the other broker.
 fn by_leadership<'a>(topic: &str, one: &'a FakeBroker, two: &'a FakeBroker) -> (&'a FakeBroker, &'a FakeBroker) {
     let leader = one.partition(topic, 0).unwrap().1.leader;
     if leader == Some(BrokerId::new(1)) { (one, two) } else { (two, one) }
 }
 
 #[test]
-fn a_broker_that_falls_silent_is_fenced_and_what_it_led_moves_in_the_same_entry() {
+fn crashed_broker_is_fenced_and_loses_leadership_in_the_same_entry() {
     let cluster = Cluster::new(11);
     let (one, two) = cluster.two_brokers();
     cluster.auto_create(&one, &["orders"]);
@@ -39,7 +39,7 @@ fn a_broker_that_falls_silent_is_fenced_and_what_it_led_moves_in_the_same_entry(
     let killed = cluster.world.now();
     cluster.until(|| matches!(left.standing(gone_id), Some((_, Standing::Fenced))));
     let took = cluster.world.now() - killed;
-    assert!(took > SECOND && took < SECOND * 4, "the session lasts 3 s: {took:?}");
+    assert!(took > SECOND && took < SECOND * 4, "the session timeout is 3 s, but fencing took {took:?}");
     let after = left.partition("orders", 0).unwrap().1;
     assert_ne!(after.leader, before.leader);
     assert_eq!((after.leader_epoch.get(), after.isr.len()), (before.leader_epoch.get() + 1, 1));
@@ -54,11 +54,11 @@ fn a_broker_that_falls_silent_is_fenced_and_what_it_led_moves_in_the_same_entry(
     let back = cluster.start_broker(gone_id, &gone.machine.name());
     cluster.until(|| left.knows_active(gone_id) && back.knows_active(gone_id));
     assert!(back.epoch() > first_epoch);
-    assert_eq!(back.partition("orders", 0).unwrap().1.leader, after.leader, "coming back moves nothing");
+    assert_eq!(back.partition("orders", 0).unwrap().1.leader, after.leader, "the restart must not change the leader");
 }
 
 #[test]
-fn a_broker_restarted_on_its_folder_is_back_at_once_and_in_a_new_epoch() {
+fn broker_restarted_on_the_same_log_dir_registers_immediately_with_a_new_epoch() {
     let cluster = Cluster::new(12);
     let (one, two) = cluster.two_brokers();
     let first = one.epoch();
@@ -67,39 +67,39 @@ fn a_broker_restarted_on_its_folder_is_back_at_once_and_in_a_new_epoch() {
     let restarted = cluster.world.now();
     let back = cluster.start_broker(1, "broker1");
     cluster.until(|| back.knows_active(1) && two.standing(1) == back.standing(1));
-    assert!(cluster.world.now() - restarted < SECOND, "it need not wait for the end of the session that was killed");
+    assert!(cluster.world.now() - restarted < SECOND, "registration must not wait for the old session to expire");
     assert!(back.epoch() > first);
 }
 
 #[test]
-fn a_second_process_with_the_same_id_is_kept_out() {
+fn second_process_with_the_same_node_id_is_rejected() {
     let cluster = Cluster::new(13);
     let (one, two) = cluster.two_brokers();
     let intruder = cluster.start_broker(1, "elsewhere");
     cluster.world.run_for(SECOND * 20);
     assert!(two.knows_active(1));
     assert_eq!(two.standing(1), Some((one.epoch(), Standing::Active)));
-    assert_eq!(intruder.seen(|seen| seen.image.index.get()), 0, "it was told nothing");
+    assert_eq!(intruder.seen(|seen| seen.image.index.get()), 0, "the second process must receive no metadata");
 }
 
 #[test]
-fn a_broker_whose_id_was_taken_over_while_it_was_away_ends() {
+fn broker_exits_if_its_id_was_taken_while_it_was_partitioned() {
     let cluster = Cluster::new(27);
     let (one, two) = cluster.two_brokers();
     cluster.world.network().cut(&one.machine, &cluster.controller);
     cluster.until(|| matches!(two.standing(1), Some((_, Standing::Fenced))));
     let other = cluster.start_broker(1, "elsewhere");
     cluster.until(|| other.knows_active(1) && two.knows_active(1));
-    assert!(!one.failure.is_raised(), "it has heard nothing");
+    assert!(!one.failure.is_raised(), "the broker is still partitioned from the controller");
     cluster.world.network().heal_all();
     cluster.until(|| one.failure.is_raised());
     cluster.world.run_for(SECOND * 5);
     assert!(two.knows_active(1) && !other.failure.is_raised());
 }
 
-/// Rule: R2.
+/// Covers R2.
 #[test]
-fn what_another_process_of_its_id_led_is_not_told_to_the_shards_of_a_broker_that_returns() {
+fn returning_broker_does_not_apply_metadata_of_another_process_with_its_id() {
     let cluster = Cluster::new(28);
     let (one, two) = cluster.two_brokers();
     let epoch = one.epoch();
@@ -109,14 +109,14 @@ fn what_another_process_of_its_id_led_is_not_told_to_the_shards_of_a_broker_that
     cluster.until(|| other.knows_active(1) && two.knows_active(1));
     other.machine.crash(Crash::Kill);
     cluster.until(|| matches!(two.standing(1), Some((_, Standing::Fenced))));
-    // The id is free again.
+    // No live process holds the ID now.
     cluster.world.network().heal_all();
     cluster.until(|| one.failure.is_raised());
     assert_eq!(one.epoch(), epoch);
 }
 
 #[test]
-fn topics_that_were_answered_outlive_a_killed_controller_and_brokers_go_on() {
+fn acknowledged_topics_and_broker_registrations_survive_controller_crashes() {
     for seed in 100..108 {
         let cluster = Cluster::new(seed);
         let (one, two) = cluster.two_brokers();
@@ -126,7 +126,7 @@ fn topics_that_were_answered_outlive_a_killed_controller_and_brokers_go_on() {
         let load = cluster.world.spawn_client(&cluster.client, async move {
             let peer = Peer::new(address, Class::Foreground);
             for number in 0.. {
-                // As fast as an administrator's script, not as fast as the simulated disk.
+                // Create topics at the pace of an admin script instead of the pace of the simulated disk.
                 sakia_io::sleep(Duration::from_millis(3)).await;
                 let name = format!("topic-{number}");
                 let request = CreateTopicsRequest { topics: vec![plain(&name)], ..CreateTopicsRequest::default() };
@@ -146,19 +146,19 @@ fn topics_that_were_answered_outlive_a_killed_controller_and_brokers_go_on() {
         }
         let before = created.borrow().len();
         cluster.until(|| created.borrow().len() >= before + 5);
-        assert!(before > 0, "seed {seed}: nothing was created under load");
+        assert!(before > 0, "seed {seed}: no topic was created between the crashes");
         let wanted = created.borrow().clone();
         let has_all =
             |broker: &FakeBroker| broker.seen(|seen| wanted.iter().all(|name| seen.image.topic_named(name).is_some()));
         cluster.until(|| has_all(&one) && has_all(&two));
         assert_eq!((one.epoch(), two.epoch()), epochs, "seed {seed}: brokers keep their registration");
-        assert!(one.knows_active(2) && two.knows_active(1), "seed {seed}: nobody was fenced");
+        assert!(one.knows_active(2) && two.knows_active(1), "seed {seed}: no broker is fenced");
         drop(load);
     }
 }
 
 #[test]
-fn brokers_outlive_a_long_absence_of_the_controller() {
+fn brokers_survive_a_long_controller_outage() {
     let cluster = Cluster::new(14);
     let (one, two) = cluster.two_brokers();
     cluster.auto_create(&one, &["orders"]);
@@ -166,9 +166,9 @@ fn brokers_outlive_a_long_absence_of_the_controller() {
     cluster.kill_controller();
     cluster.world.run_for(SECOND * 30);
     let codes = cluster.auto_create(&one, &["more"]);
-    assert_eq!(codes, [("more".to_owned(), ErrorCode::LeaderNotAvailable)], "an answer comes although nobody decides");
+    assert_eq!(codes, [("more".to_owned(), ErrorCode::LeaderNotAvailable)], "the broker responds without a controller");
     cluster.start_controller();
-    // A new controller gives everybody a full session.
+    // A new controller gives every broker a full session timeout.
     cluster.world.run_for(SECOND * 5);
     assert_eq!((one.epoch(), two.epoch()), epochs);
     assert!(one.knows_active(2) && two.knows_active(1));
@@ -176,7 +176,7 @@ fn brokers_outlive_a_long_absence_of_the_controller() {
 }
 
 #[test]
-fn a_broker_that_stops_hands_its_leaderships_over_and_leaves_its_mark() {
+fn controlled_shutdown_transfers_leadership_and_writes_the_clean_shutdown_file() {
     let cluster = Cluster::new(15);
     let (one, two) = cluster.two_brokers();
     cluster.auto_create(&one, &["orders"]);
@@ -186,7 +186,7 @@ fn a_broker_that_stops_hands_its_leaderships_over_and_leaves_its_mark() {
     let epoch = stopping.epoch();
     let began = cluster.world.now();
     cluster.tell(stopping, |reply| ControlMessage::Stop { reply });
-    assert!(cluster.world.now() - began < SECOND, "the controller is there, so a stop is quick");
+    assert!(cluster.world.now() - began < SECOND, "shutdown is fast while the controller is available");
     cluster.until(|| stopping.seen(|seen| seen.stopped.is_some()));
     assert_eq!(stopping.seen(|seen| seen.stopped.unwrap().broker_epoch), Some(epoch));
     assert!(matches!(left.standing(id.get()), Some((_, Standing::Fenced | Standing::ShuttingDown))));
@@ -194,7 +194,7 @@ fn a_broker_that_stops_hands_its_leaderships_over_and_leaves_its_mark() {
     cluster.world.run_for(SECOND);
     let mark = stopping.machine.disk().content("/data/.kafka_cleanshutdown").unwrap();
     assert_eq!(CleanStop::decode(&mark), Ok(CleanStop { broker_epoch: Some(epoch) }));
-    // Its session ended with it: the next process is registered at once.
+    // The shutdown ended the session, so the next process can register immediately.
     let began = cluster.world.now();
     let back = cluster.start_broker(id.get(), &stopping.machine.name());
     cluster.until(|| back.knows_active(id.get()));
@@ -202,7 +202,7 @@ fn a_broker_that_stops_hands_its_leaderships_over_and_leaves_its_mark() {
 }
 
 #[test]
-fn a_stop_without_a_controller_is_bounded() {
+fn shutdown_without_a_controller_times_out() {
     let cluster = Cluster::new(16);
     let (one, _two) = cluster.two_brokers();
     cluster.kill_controller();
@@ -216,23 +216,27 @@ fn a_stop_without_a_controller_is_bounded() {
 }
 
 #[test]
-fn a_data_folder_of_another_cluster_ends_the_broker() {
+fn broker_exits_if_its_log_dir_belongs_to_another_cluster() {
     let cluster = Cluster::new(17);
     let (one, two) = cluster.two_brokers();
     let identity = FolderIdentity::decode(&one.machine.disk().content("/data/meta.properties").unwrap()).unwrap();
     assert_eq!(identity.cluster, one.seen(|seen| seen.image.cluster_id.clone()));
-    // The controller comes back with an empty folder: a new cluster.
+    // The controller restarts with an empty log directory and therefore creates a new cluster.
     cluster.controller.crash(Crash::Kill);
     cluster.controller.up();
     let wiping = async { sakia_io::fs::remove_dir_all("/data".as_ref()).await.unwrap() };
     cluster.world.block_on(&cluster.controller, SECOND * 10, wiping).unwrap();
     cluster.start_controller();
     cluster.until(|| one.failure.is_raised() && two.failure.is_raised());
-    assert_eq!(one.seen(|seen| seen.image.cluster_id.clone()), identity.cluster, "shards were told nothing of it");
+    assert_eq!(
+        one.seen(|seen| seen.image.cluster_id.clone()),
+        identity.cluster,
+        "shards must receive no metadata of the new cluster"
+    );
 }
 
 #[test]
-fn a_network_cut_fences_and_its_end_brings_the_broker_back_in_its_epoch() {
+fn partitioned_broker_is_fenced_and_then_unfenced_with_the_same_epoch() {
     let cluster = Cluster::new(18);
     let (one, two) = cluster.two_brokers();
     let epoch = one.epoch();
@@ -246,7 +250,7 @@ fn a_network_cut_fences_and_its_end_brings_the_broker_back_in_its_epoch() {
 }
 
 #[test]
-fn a_broker_whose_stream_is_over_registers_anew_and_leads_again_but_not_in_a_hot_loop() {
+fn ended_wal_stream_causes_reregistration_with_backoff() {
     let cluster = Cluster::new(23);
     let (one, two) = cluster.two_brokers();
     cluster.auto_create(&one, &["orders"]);
@@ -262,26 +266,26 @@ fn a_broker_whose_stream_is_over_registers_anew_and_leads_again_but_not_in_a_hot
     let began = cluster.world.now();
     stream_over(first);
     cluster.until(|| leader.epoch() > first && other.knows_active(id.get()) && leader.knows_active(id.get()));
-    assert!(cluster.world.now() - began < SECOND, "it need not wait for the end of a session");
+    assert!(cluster.world.now() - began < SECOND, "registration must not wait for the session to expire");
     let second = leader.epoch();
-    assert_eq!(leader.seen(|seen| seen.registrations.clone()), [first, second], "the combiner begins a new stream");
+    assert_eq!(leader.seen(|seen| seen.registrations.clone()), [first, second], "the combiner starts a new WAL stream");
     let after = other.partition("orders", 0).unwrap().1;
     assert!(after.leader != before.leader && after.leader_epoch > before.leader_epoch);
     cluster.until(|| leader.seen(|seen| seen.hand_overs == 0));
 
-    // The word on the first stream, once more, is about nothing; the next stream's end has to wait.
+    // A repeated report for the first stream is ignored, and the report for the second stream waits for the backoff.
     stream_over(first);
     stream_over(second);
     cluster.world.run_for(SECOND * 9);
     assert_eq!(leader.epoch(), second);
-    assert_eq!(leader.seen(|seen| seen.hand_overs), 0, "it leads on meanwhile");
+    assert_eq!(leader.seen(|seen| seen.hand_overs), 0, "the broker keeps its leaderships during the backoff");
     cluster.world.run_for(SECOND * 2);
     assert!(leader.epoch() > second);
-    assert!(!leader.failure.is_raised(), "nobody took it for another process");
+    assert!(!leader.failure.is_raised(), "the broker must not be mistaken for another process");
 }
 
 #[test]
-fn a_registration_is_given_up_only_once_the_controller_answers() {
+fn reregistration_starts_only_when_the_controller_is_reachable() {
     let cluster = Cluster::new(24);
     let (one, two) = cluster.two_brokers();
     let first = one.epoch();
@@ -291,13 +295,13 @@ fn a_registration_is_given_up_only_once_the_controller_answers() {
     assert!(cluster.world.block_on(&one.machine, SECOND, telling).unwrap());
     cluster.world.run_for(SECOND * 10);
     assert_eq!(one.epoch(), first);
-    assert_eq!(one.seen(|seen| seen.hand_overs), 0, "producers are served while the controller is away");
+    assert_eq!(one.seen(|seen| seen.hand_overs), 0, "the broker keeps serving producers while the controller is down");
     cluster.start_controller();
     cluster.until(|| one.epoch() > first && two.knows_active(1) && one.knows_active(1));
 }
 
 #[test]
-fn a_lost_log_is_told_although_the_registration_was_said_again_meanwhile() {
+fn lost_log_is_reported_even_if_the_registration_is_updated_in_between() {
     let cluster = Cluster::new(25);
     let (one, two) = cluster.two_brokers();
     cluster.auto_create(&one, &["orders"]);
@@ -312,34 +316,36 @@ fn a_lost_log_is_told_although_the_registration_was_said_again_meanwhile() {
     let first = one.epoch();
     tell(ControlMessage::StreamOver { broker_epoch: first });
     cluster.until(|| one.epoch() > first && record().leader == Some(BrokerId::new(1)));
-    assert_eq!(record().recovery, LeaderRecovery::Recovered, "it went on with all it had");
+    assert_eq!(record().recovery, LeaderRecovery::Recovered, "the broker lost no records");
 
-    // The next registration has to wait. Meanwhile the probe of the buckets ends, and this one is said again.
+    // The next registration waits for the backoff. Meanwhile the store probe finishes, which updates the current
+    // registration.
     let second = one.epoch();
     tell(ControlMessage::LogLost { broker_epoch: second });
     one.confirming.found(Confirms::WithReplicas);
     cluster.until(|| one.epoch() > second && record().leader == Some(BrokerId::new(1)));
-    assert_eq!(record().recovery, LeaderRecovery::Recovering, "it may lack what was acknowledged");
+    assert_eq!(record().recovery, LeaderRecovery::Recovering, "the broker may be missing acknowledged records");
 }
 
 #[test]
-fn a_folder_knows_that_it_has_seen_a_whole_image() {
+fn log_dir_records_the_index_of_a_full_image() {
     let cluster = Cluster::new(26);
     let (one, two) = cluster.two_brokers();
     let num_partitions = i32::try_from(RECENT_EVENTS_MAX).unwrap();
     cluster.create(vec![CreatableTopic { num_partitions, ..plain("orders") }]);
     cluster.until(|| one.partition("orders", 0).is_some());
-    // One event for each partition and one for the broker: more than are kept, so the others get the image.
+    // Fencing emits one event per partition plus one for the broker. That overflows the event buffer, so the other
+    // broker receives a full image.
     two.machine.crash(Crash::Kill);
     cluster.until(|| matches!(one.standing(2), Some((_, Standing::Fenced))));
     let (index, deltas) = one.seen(|seen| (seen.image.index, seen.deltas.len()));
-    assert_eq!(deltas, 0, "it came as a whole");
+    assert_eq!(deltas, 0, "the change arrived as a full image");
     let text = one.machine.disk().content("/data/metadata-seen").unwrap();
     assert!(MetadataSeen::decode(&text).unwrap().index >= index);
 }
 
 #[test]
-fn a_seed_replays_exactly() {
+fn same_seed_produces_the_same_trace() {
     let run = |seed| {
         let cluster = Cluster::new(seed);
         let (one, two) = cluster.two_brokers();

@@ -1,4 +1,4 @@
-//! A controller, brokers without partitions of their own, and what tests ask of them.
+//! A simulated cluster with one controller and brokers that store no partitions.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -33,29 +33,29 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 const PORT: u16 = 9093;
 const SHARDS: usize = 2;
 
-/// What the shards of one broker have seen.
+/// What the fake shards and the fake combiner of one broker have received.
 #[derive(Default)]
 pub(crate) struct Seen {
-    /// The cluster as every shard was told.
+    /// The newest metadata image on any shard.
     pub(crate) image: Image,
-    /// Every delta since the last image: index and events.
+    /// The index and events of each delta since the last full image.
     pub(crate) deltas: Vec<(MetadataIndex, Arc<[Event]>)>,
-    /// What the combiner was told.
+    /// The broker epochs that were sent to the combiner.
     pub(crate) registrations: Vec<BrokerEpoch>,
-    /// Hand-overs under way, over all shards.
+    /// The number of shards with a leadership transfer in progress.
     pub(crate) hand_overs: usize,
-    /// How `run` ended.
+    /// The result of the control shard, once it has stopped.
     pub(crate) stopped: Option<Stopped>,
 }
 
-/// One broker process.
+/// A broker process with a real control shard and fake data shards.
 #[derive(Clone)]
 pub(crate) struct FakeBroker {
     pub(crate) machine: Machine,
     pub(crate) control: Sender<ControlMessage>,
     pub(crate) failure: Signal,
     pub(crate) metadata_index: Arc<AtomicI64>,
-    /// As the probe of its buckets finds it.
+    /// The result of the object store probe, which tests set directly.
     pub(crate) confirming: Confirming,
     seen: Arc<Mutex<Seen>>,
     id: i32,
@@ -74,7 +74,7 @@ impl FakeBroker {
         })
     }
 
-    /// Epoch and standing of a broker, as this one knows it.
+    /// Returns the epoch and state of a broker according to this broker's metadata.
     pub(crate) fn standing(&self, broker: i32) -> Option<(BrokerEpoch, Standing)> {
         self.seen(|seen| seen.image.brokers.get(&BrokerId::new(broker)).map(|found| (found.epoch, found.standing)))
     }
@@ -84,16 +84,16 @@ impl FakeBroker {
     }
 
     pub(crate) fn epoch(&self) -> BrokerEpoch {
-        self.standing(self.id).expect("it is registered").0
+        self.standing(self.id).expect("the broker is registered").0
     }
 }
 
-/// The cluster of a test.
+/// A simulated cluster.
 pub(crate) struct Cluster {
     pub(crate) world: World,
     pub(crate) controller: Machine,
     pub(crate) client: Machine,
-    /// Extra settings of every process that starts.
+    /// Additional config for every process that is started.
     pub(crate) extra: Vec<(&'static str, String)>,
 }
 
@@ -102,7 +102,7 @@ impl Cluster {
         Self::with(seed, &[])
     }
 
-    /// A cluster whose processes have these settings too.
+    /// Creates a cluster whose processes all have the given additional config.
     pub(crate) fn with(seed: u64, extra: &[(&'static str, &str)]) -> Self {
         let extra = extra.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         let world = World::new(seed);
@@ -127,10 +127,10 @@ impl Cluster {
         .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
         .collect();
         texts.extend(self.extra.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
-        Arc::new(Settings::from_properties(&texts).expect("valid settings").0)
+        Arc::new(Settings::from_properties(&texts).expect("the config is valid").0)
     }
 
-    /// Starts the controller process; its stop signal.
+    /// Starts the controller process and returns its stop signal.
     pub(crate) fn start_controller(&self) -> Signal {
         let own = [
             ("process.roles", "controller"),
@@ -151,13 +151,13 @@ impl Cluster {
         stop
     }
 
-    /// `kill -9` of the controller.
+    /// Kills the controller process, as `kill -9` would.
     pub(crate) fn kill_controller(&self) {
         self.controller.crash(Crash::Kill);
         self.controller.up();
     }
 
-    /// Starts a broker on the machine of that name.
+    /// Starts a broker on the named machine.
     pub(crate) fn start_broker(&self, id: i32, machine: &str) -> FakeBroker {
         self.start_broker_with(id, machine, &[])
     }
@@ -192,7 +192,7 @@ impl Cluster {
         broker
     }
 
-    /// Starts brokers 1 and 2 and waits until each knows that both serve.
+    /// Starts brokers 1 and 2 and waits until each sees both as active.
     pub(crate) fn two_brokers(&self) -> (FakeBroker, FakeBroker) {
         let (one, two) = (self.start_broker(1, "broker1"), self.start_broker(2, "broker2"));
         self.until(|| [&one, &two].iter().all(|broker| broker.knows_active(1) && broker.knows_active(2)));
@@ -203,7 +203,7 @@ impl Cluster {
         self.world.run_until(MINUTE, |_| condition()).unwrap();
     }
 
-    /// A client's own connection to the controller.
+    /// Returns the address for a direct connection to the controller.
     pub(crate) fn controller_address(&self) -> PeerAddress {
         PeerAddress {
             host: self.controller.name(),
@@ -213,7 +213,7 @@ impl Cluster {
         }
     }
 
-    /// Asks the controller as an administrator.
+    /// Sends an admin request directly to the controller.
     pub(crate) fn ask<R>(&self, request: R, version: i16) -> R::Response
     where
         R: sakia_protocol::api::Request + 'static,
@@ -224,9 +224,9 @@ impl Cluster {
             let peer = Peer::new(address, Class::Foreground);
             loop {
                 match peer.call(&request, version, SECOND * 10).await {
-                    // It may not listen yet.
+                    // The controller may not be listening yet.
                     Err(RpcError::Unreachable { .. }) => {}
-                    answer => return answer.expect("the controller answers"),
+                    answer => return answer.expect("the controller responds"),
                 }
             }
         };
@@ -246,25 +246,25 @@ impl Cluster {
         let control = broker.control.clone();
         let asking = async move {
             let (reply, answer) = oneshot();
-            assert!(control.send(message(reply)).await.is_ok(), "the control shard takes messages");
+            assert!(control.send(message(reply)).await.is_ok(), "the control shard is running");
             answer.await.expect("the control shard replies")
         };
         self.world.block_on(&broker.machine, MINUTE, asking).unwrap()
     }
 
-    /// Has a broker bring topics to be.
+    /// Asks a broker to auto-create topics.
     pub(crate) fn auto_create(&self, broker: &FakeBroker, names: &[&str]) -> Vec<(String, ErrorCode)> {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
         self.tell(broker, move |reply| ControlMessage::AutoCreate { names, reply })
     }
 }
 
-/// A topic with defaults.
+/// Returns a topic with the default partition count and replication factor.
 pub(crate) fn plain(name: &str) -> CreatableTopic {
     CreatableTopic { name: name.to_owned(), num_partitions: -1, replication_factor: -1, ..CreatableTopic::default() }
 }
 
-/// What goes into the process (a `Machine` stays with the test).
+/// The parts of a `FakeBroker` that move into its process. The `Machine` stays with the test.
 struct Process {
     control: Sender<ControlMessage>,
     failure: Signal,
@@ -299,7 +299,7 @@ async fn run_broker(settings: Arc<Settings>, inbox: Receiver<ControlMessage>, pr
         spawn(Class::Foreground, fake_shard(node, inbox, applied.clone(), process.seen.clone())).detach();
     }
     spawn(Class::Foreground, fake_combiner(combiner_inbox, process.seen.clone())).detach();
-    // The mailbox stays open while the broker runs, as it does in a process whose shards hold senders.
+    // Keep the mailbox open while the broker runs, as the shards' senders do in a real process.
     let _control = process.control;
     let stopped = broker::run(BrokerControl {
         settings,
@@ -323,9 +323,9 @@ async fn run_broker(settings: Arc<Settings>, inbox: Receiver<ControlMessage>, pr
     process.seen.lock().unwrap().stopped = Some(stopped);
 }
 
-/// A machine that was not rebooted has the boot id that it had.
+/// Derives the boot ID from the address, so that it stays the same across process restarts.
 fn boot_id(address: IpAddr) -> String {
-    let IpAddr::V4(address) = address else { panic!("simulated addresses are version 4") };
+    let IpAddr::V4(address) = address else { panic!("simulated addresses are IPv4") };
     format!("00112233-4455-6677-8899-aabbccddee{:02x}", address.octets()[3])
 }
 
@@ -333,15 +333,15 @@ fn random_uuid() -> Uuid {
     Uuid::from_bytes(sakia_io::random_bytes())
 }
 
-/// Follows the metadata as a shard does, and checks what a shard relies on.
+/// Applies metadata as a shard does, and asserts the guarantees that shards rely on.
 async fn fake_shard(me: BrokerId, mut inbox: Receiver<ClusterUpdate>, applied: Arc<AtomicI64>, seen: Arc<Mutex<Seen>>) {
     let mut own: Option<Image> = None;
     while let Some(message) = inbox.recv().await {
         let index = match message {
             ClusterUpdate::Image { index, image } => {
                 assert_eq!(image.index, index);
-                // R2: the image holds the registration of this process.
-                let registration = image.brokers.get(&me).expect("a delivered image knows its broker");
+                // The image must contain this process's registration (R2).
+                let registration = image.brokers.get(&me).expect("a delivered image contains the local broker");
                 assert!(registration.epoch.get() <= index.get());
                 own = Some(image.as_ref().clone());
                 let mut seen = seen.lock().unwrap();
@@ -352,8 +352,8 @@ async fn fake_shard(me: BrokerId, mut inbox: Receiver<ClusterUpdate>, applied: A
                 index
             }
             ClusterUpdate::Delta { index, events } => {
-                let image = own.as_mut().expect("an image comes before what changed");
-                assert!(index > image.index, "metadata comes in order, once");
+                let image = own.as_mut().expect("a full image precedes the first delta");
+                assert!(index > image.index, "deltas arrive in order and only once");
                 events.iter().for_each(|event| image.apply(index, event));
                 image.advance(index);
                 let mut seen = seen.lock().unwrap();

@@ -1,5 +1,5 @@
-//! Claims about brokers and their controller together, in the simulated world: real control shards, with shards that only
-//! follow the metadata.
+//! Simulator tests that run a real controller and the real control shards of brokers, with fake data shards that only
+//! apply metadata.
 
 mod faults;
 pub mod harness;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use sakia_metadata::image::{BrokerImage, Standing};
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 
-/// A broker as an image has it, of which nothing else matters.
+/// Returns a minimal broker registration in the given state.
 pub(crate) fn registered(standing: Standing) -> BrokerImage {
     BrokerImage {
         epoch: BrokerEpoch::new(1),

@@ -1,4 +1,4 @@
-//! What brokers and administrators ask, and what they are told.
+//! Tests of the requests that brokers and administrators send to the controller.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn names(codes: &[(String, ErrorCode)]) -> Vec<(&str, ErrorCode)> {
 }
 
 #[test]
-fn brokers_register_serve_and_see_a_topic_that_a_client_asks_for() {
+fn brokers_register_and_auto_create_topics() {
     let cluster = Cluster::new(1);
     let (one, two) = cluster.two_brokers();
     let codes = cluster.auto_create(&one, &["orders", "a b", "__consumer_offsets"]);
@@ -42,8 +42,8 @@ fn brokers_register_serve_and_see_a_topic_that_a_client_asks_for() {
             ("orders", ErrorCode::None),
         ]
     );
-    // The answer came when the shards of the asked broker had the topic.
-    let (_, partition) = one.partition("orders", 1).expect("the shards have it");
+    // Auto-creation responds only after the requesting broker's shards have the topic.
+    let (_, partition) = one.partition("orders", 1).expect("the shards have the topic");
     assert_eq!((partition.replicas.len(), partition.isr.len()), (2, 2));
     assert!(partition.leader.is_some());
     assert_eq!(one.seen(|seen| seen.image.topic_named("__consumer_offsets").unwrap().partitions.len()), 3);
@@ -96,7 +96,7 @@ fn propose(cluster: &Cluster, broker: &FakeBroker, key: PartitionKey, proposal: 
 }
 
 #[test]
-fn an_isr_is_changed_by_its_leader_in_the_present_epochs_only() {
+fn only_the_leader_with_current_epochs_can_change_the_isr() {
     let cluster = Cluster::new(2);
     let (one, two) = cluster.two_brokers();
     cluster.auto_create(&one, &["orders"]);
@@ -115,11 +115,11 @@ fn an_isr_is_changed_by_its_leader_in_the_present_epochs_only() {
     let code = propose(&cluster, leader, key, IsrProposal { leader_epoch: newer, ..alone.clone() });
     assert_eq!(code, ErrorCode::NotController);
     let code = propose(&cluster, follower, key, alone.clone());
-    assert_eq!(code, ErrorCode::InvalidRequest, "the sender does not lead");
+    assert_eq!(code, ErrorCode::InvalidRequest, "the sender is not the leader");
     let stale = BrokerEpoch::new(leader.epoch().get() - 1);
     let code = propose(&cluster, leader, key, IsrProposal { isr: vec![(leader_id, stale)], ..alone.clone() });
     assert_eq!(code, ErrorCode::IneligibleReplica);
-    assert_eq!(one.partition("orders", 0).unwrap().1, record, "nothing was changed so far");
+    assert_eq!(one.partition("orders", 0).unwrap().1, record, "rejected proposals change nothing");
 
     assert_eq!(propose(&cluster, leader, key, alone.clone()), ErrorCode::None);
     let next = PartitionEpoch::new(record.partition_epoch.get() + 1);
@@ -130,7 +130,7 @@ fn an_isr_is_changed_by_its_leader_in_the_present_epochs_only() {
     assert_eq!(
         propose(&cluster, leader, key, alone.clone()),
         ErrorCode::InvalidUpdateVersion,
-        "it was made without the last change"
+        "the proposal has a stale partition epoch"
     );
     let both = vec![(leader_id, leader.epoch()), (follower_id, follower.epoch())];
     let joined = IsrProposal { isr: both, partition_epoch: next, ..alone.clone() };
@@ -138,21 +138,21 @@ fn an_isr_is_changed_by_its_leader_in_the_present_epochs_only() {
     cluster.until(|| one.partition("orders", 0).unwrap().1.isr.len() == 2);
 }
 
-/// Sends a client's request through a broker as it would be forwarded.
+/// Forwards a client's request to the controller through a broker.
 fn forwarded<R: Request>(cluster: &Cluster, broker: &FakeBroker, api_version: i16, request: &R) -> R::Response {
     let correlation_id = 41;
     let header = RequestHeader { api_key: R::KEY, api_version, correlation_id, client_id: Some("admin".into()) };
     let frame = encode_request(&header, request).unwrap().slice(LENGTH_BYTES..);
     let limit = Duration::from_secs(30);
     let answer: Option<Bytes> = cluster.tell(broker, move |reply| ControlMessage::Forward { frame, limit, reply });
-    let answer = answer.expect("the controller answers").slice(LENGTH_BYTES..);
+    let answer = answer.expect("the controller responds").slice(LENGTH_BYTES..);
     let mut reader = Reader::new(&answer);
     assert_eq!(decode_response_header(&mut reader, R::KEY, api_version), Ok(correlation_id));
     decode_exact(&answer.slice(reader.position()..), api_version).unwrap()
 }
 
 #[test]
-fn a_request_of_a_client_goes_to_the_controller_and_back_as_it_is() {
+fn client_request_is_forwarded_to_the_controller_unchanged() {
     let cluster = Cluster::new(3);
     let (one, two) = cluster.two_brokers();
     let request = CreateTopicsRequest { topics: vec![plain("orders")], ..CreateTopicsRequest::default() };
@@ -167,10 +167,10 @@ fn a_request_of_a_client_goes_to_the_controller_and_back_as_it_is() {
     assert!(again.topics[0].error_message.is_some());
 }
 
-/// The answer cannot be written if it repeats such a name and says more: the controller would close the connection that all
-/// requests of the broker share.
+/// An error message that quotes such a name must be truncated. Otherwise the response could not be encoded, and the
+/// controller would close the connection that all of the broker's forwarded requests share.
 #[test]
-fn a_name_as_long_as_a_name_can_be_is_answered() {
+fn error_for_a_topic_name_of_maximum_length_can_be_encoded() {
     let cluster = Cluster::new(12);
     let (one, _two) = cluster.two_brokers();
     let name = "ä".repeat(STRING_BYTES_MAX / 2);
@@ -178,10 +178,10 @@ fn a_name_as_long_as_a_name_can_be_is_answered() {
     let request = CreatePartitionsRequest { topics, timeout_ms: 1000, validate_only: false };
     let row = forwarded(&cluster, &one, 3, &request).results.remove(0);
     assert_eq!(row.error_code, ErrorCode::UnknownTopicOrPartition.code());
-    assert!(row.error_message.is_some_and(|why| why.starts_with("no topic is named ää")));
+    assert!(row.error_message.is_some_and(|why| why.starts_with("unknown topic ää")));
 }
 
-/// Asks to change a setting of a topic.
+/// Alters one config of the topic `orders`.
 fn alter(cluster: &Cluster, name: &str, config_operation: i8, value: Option<&str>) -> ErrorCode {
     let config = AlterableConfig { name: name.to_owned(), config_operation, value: value.map(str::to_owned) };
     let resource = AlterConfigsResource { resource_type: 2, resource_name: "orders".to_owned(), configs: vec![config] };
@@ -189,7 +189,7 @@ fn alter(cluster: &Cluster, name: &str, config_operation: i8, value: Option<&str
     ErrorCode::from_wire(cluster.ask(request, 1).responses[0].error_code)
 }
 
-/// Sets entries of a topic together.
+/// Sets several configs of a topic in one request.
 fn set(cluster: &Cluster, topic: &str, entries: &[(&str, &str)]) -> (ErrorCode, String) {
     let config = |(name, value): &(&str, &str)| AlterableConfig {
         name: (*name).to_owned(),
@@ -204,7 +204,7 @@ fn set(cluster: &Cluster, topic: &str, entries: &[(&str, &str)]) -> (ErrorCode, 
 }
 
 #[test]
-fn settings_of_a_topic_are_changed_while_it_lives_and_only_to_what_a_leader_can_run_with() {
+fn topic_config_can_be_altered_only_to_valid_values() {
     let cluster = Cluster::new(8);
     let (one, _) = cluster.two_brokers();
     cluster.auto_create(&one, &["orders"]);
@@ -221,7 +221,7 @@ fn settings_of_a_topic_are_changed_while_it_lives_and_only_to_what_a_leader_can_
 }
 
 #[test]
-fn a_broker_without_the_slow_store_does_not_begin_where_a_topic_needs_it() {
+fn broker_without_tiered_storage_fails_to_start_if_a_topic_requires_it() {
     let tier = [("remote.log.storage.system.enable", "true"), ("remote.log.storage.url", "s3://cold/tier")];
     let mut cluster = Cluster::with(10, &tier);
     let (one, two) = cluster.two_brokers();
@@ -233,13 +233,13 @@ fn a_broker_without_the_slow_store_does_not_begin_where_a_topic_needs_it() {
     two.machine.up();
     let back = cluster.start_broker(2, "broker2");
     cluster.until(|| back.failure.is_raised());
-    assert_eq!(back.seen(|seen| seen.image.index.get()), 0, "its shards were told nothing");
+    assert_eq!(back.seen(|seen| seen.image.index.get()), 0, "the shards must receive no metadata");
     assert!(!one.failure.is_raised());
 }
 
-/// Rule: R18. Case s3-1.
+/// Covers R18.
 #[test]
-fn the_bucket_confirms_topics_only_where_each_broker_found_that_it_creates_atomically() {
+fn object_ack_requires_conditional_writes_on_every_assigned_broker() {
     let cluster = Cluster::with(9, &[("remote.wal.object.allow.untiered", "true")]);
     let (one, two) = cluster.two_brokers();
     cluster.auto_create(&one, &["orders"]);
@@ -267,11 +267,11 @@ fn the_bucket_confirms_topics_only_where_each_broker_found_that_it_creates_atomi
     assert_eq!((create(2).0, alter()), (ErrorCode::None, ErrorCode::None));
 }
 
-/// Settings of a cluster with a slow store.
+/// The config that enables tiered storage.
 const TIER: &[(&str, &str)] =
     &[("remote.log.storage.system.enable", "true"), ("remote.log.storage.url", "s3://cold/tier")];
 
-/// Two brokers whose buckets are known to create atomically.
+/// Starts two brokers whose object stores support `remote.wal.ack=object` for all topics.
 fn two_that_confirm(cluster: &Cluster) -> (FakeBroker, FakeBroker) {
     let (one, two) = cluster.two_brokers();
     for broker in [&one, &two] {
@@ -285,9 +285,9 @@ fn two_that_confirm(cluster: &Cluster) -> (FakeBroker, FakeBroker) {
     (one, two)
 }
 
-/// Rule: R18.
+/// Covers R18.
 #[test]
-fn the_bucket_confirms_only_topics_that_the_slow_store_relieves_it_of() {
+fn object_ack_requires_tiered_storage() {
     let cluster = Cluster::with(12, TIER);
     let (one, _two) = two_that_confirm(&cluster);
     cluster.auto_create(&one, &["orders"]);
@@ -304,39 +304,39 @@ fn the_bucket_confirms_only_topics_that_the_slow_store_relieves_it_of() {
     assert_eq!((set(&cluster, "orders", &both).0, create(&both)), (ErrorCode::None, ErrorCode::None));
 }
 
-/// Rule: R24.
+/// Covers R24.
 #[test]
-fn the_topic_that_tells_of_objects_cannot_be_put_into_them() {
+fn wal_metadata_topic_cannot_be_altered_to_object_ack() {
     let cluster = Cluster::new(10);
     let (one, _two) = two_that_confirm(&cluster);
     let name = "__remote_wal_log_metadata";
     cluster.until(|| one.seen(|seen| seen.image.topic_named(name).is_some()));
     let (code, why) = set(&cluster, name, &[("remote.wal.storage.enable", "true"), ("remote.wal.ack", "object")]);
-    assert!(code == ErrorCode::InvalidConfig && why.contains("tells of objects"), "{why}");
+    assert!(code == ErrorCode::InvalidConfig && why.contains("describes WAL objects"), "{why}");
 }
 
 #[test]
-fn topics_that_the_cluster_reads_from_its_disks_do_not_leave_them() {
+fn internal_topics_cannot_be_tiered() {
     let cluster = Cluster::with(11, TIER);
     let (one, _two) = cluster.two_brokers();
     let offsets = "__consumer_offsets";
     cluster.auto_create(&one, &[offsets, "orders"]);
     assert_eq!(set(&cluster, "orders", &[("remote.storage.enable", "true")]).0, ErrorCode::None);
     let (code, why) = set(&cluster, offsets, &[("remote.storage.enable", "true")]);
-    assert!(code == ErrorCode::InvalidConfig && why.contains("the cluster's own"), "{why}");
+    assert!(code == ErrorCode::InvalidConfig && why.contains("internal topic"), "{why}");
     let config = CreatableTopicConfig { name: "remote.storage.enable".to_owned(), value: Some("true".to_owned()) };
     let created = cluster.create(vec![CreatableTopic { configs: vec![config], ..plain("__remote_log_metadata") }]);
     assert_eq!(ErrorCode::from_wire(created.topics[0].error_code), ErrorCode::InvalidConfig);
 }
 
 #[test]
-fn producer_ids_are_given_once() {
+fn producer_ids_are_unique() {
     let cluster = Cluster::new(4);
     let (one, two) = cluster.two_brokers();
     let mut ids = Vec::new();
     for number in 0..1_010 {
         let broker = if number % 100 == 0 { &two } else { &one };
-        ids.push(cluster.tell(broker, |reply| ControlMessage::ProducerId { reply }).expect("an id"));
+        ids.push(cluster.tell(broker, |reply| ControlMessage::ProducerId { reply }).expect("an ID is allocated"));
     }
     let count = ids.len();
     ids.sort_unstable();
@@ -345,7 +345,7 @@ fn producer_ids_are_given_once() {
 }
 
 #[test]
-fn topics_are_validated_created_grown_and_deleted() {
+fn topics_are_validated_created_expanded_and_deleted() {
     let cluster = Cluster::new(5);
     let (one, _two) = cluster.two_brokers();
     let code = |error: ErrorCode| error.code();
@@ -385,7 +385,7 @@ fn topics_are_validated_created_grown_and_deleted() {
 }
 
 #[test]
-fn the_controller_says_what_it_serves_without_its_private_requests() {
+fn api_versions_omits_private_requests() {
     let cluster = Cluster::new(6);
     let answer = cluster.ask(ApiVersionsRequest::default(), 4);
     assert!(answer.api_keys.iter().any(|row| row.api_key == ApiKey::CreateTopics.key()));
@@ -393,7 +393,7 @@ fn the_controller_says_what_it_serves_without_its_private_requests() {
 }
 
 #[test]
-fn elections_know_the_min_insync_replicas_of_the_settings() {
+fn elections_use_the_configured_min_insync_replicas() {
     let cluster = Cluster::with(7, &[("min.insync.replicas", "2")]);
     let (one, two) = cluster.two_brokers();
     let value = one.seen(|seen| seen.image.configs[&ConfigResource::Cluster]["min.insync.replicas"].clone());
@@ -403,13 +403,14 @@ fn elections_know_the_min_insync_replicas_of_the_settings() {
     let (gone, left) = if leader == Some(BrokerId::new(1)) { (&one, &two) } else { (&two, &one) };
     gone.machine.crash(sakia_io::sim::Crash::Kill);
     cluster.until(|| left.partition("orders", 0).unwrap().1.leader != leader);
-    // It left the ISR below min.insync.replicas, so it holds everything that is committed and may lead again.
+    // The old leader's removal took the ISR below min.insync.replicas, so it has all committed records and stays
+    // eligible.
     assert_eq!(left.partition("orders", 0).unwrap().1.elr, [leader.unwrap()]);
     assert!(matches!(left.standing(leader.unwrap().get()), Some((_, Standing::Fenced))));
 }
 
 #[test]
-fn the_quorum_is_described_once_however_often_it_is_named() {
+fn describe_quorum_rejects_a_repeated_partition() {
     let cluster = Cluster::new(14);
     let describe = |times| {
         let partitions = vec![PartitionData { partition_index: 0 }; times];
@@ -423,7 +424,7 @@ fn the_quorum_is_described_once_however_often_it_is_named() {
 }
 
 #[test]
-fn elections_of_more_partitions_than_a_cluster_can_have_are_refused_as_a_whole() {
+fn elect_leaders_rejects_more_partitions_than_a_cluster_can_have() {
     let cluster = Cluster::new(13);
     let asked = TopicPartitions { topic: "orders".to_owned(), partitions: vec![0; CLUSTER_PARTITIONS_MAX + 1] };
     let answer = cluster.ask(ElectLeadersRequest { topic_partitions: Some(vec![asked]), ..Default::default() }, 2);
@@ -431,7 +432,7 @@ fn elections_of_more_partitions_than_a_cluster_can_have_are_refused_as_a_whole()
 }
 
 #[test]
-fn each_broker_gets_its_partition_of_the_topic_of_uploads() {
+fn each_broker_gets_its_own_partition_of_the_wal_metadata_topic() {
     let cluster = Cluster::new(8);
     let (one, two) = cluster.two_brokers();
     let stands = |broker: &FakeBroker| {

@@ -1,0 +1,152 @@
+//! Logs the metadata changes that operators look for: broker state changes, leader elections and ISR changes.
+//!
+//! One entry can change thousands of partitions, for example when a broker is fenced. Such changes are summarized at
+//! info level and listed individually at debug level.
+
+use sakia_metadata::event::{BrokerStandingChanged, PartitionChanged};
+use sakia_metadata::image::{PartitionImage, Standing};
+use sakia_metadata::{Event, Image};
+use sakia_protocol::ids::{BrokerId, MetadataIndex};
+use tracing::{debug, info};
+
+/// If an entry has more changes of one kind, they are summarized.
+const MAX_INDIVIDUAL_MESSAGES: usize = 5;
+
+/// The most significant change to a partition. An election usually changes the ISR too, but is logged only once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum PartitionChange {
+    LeaderElected,
+    LeaderLost,
+    IsrShrunk,
+    IsrExpanded,
+}
+
+impl PartitionChange {
+    const ALL: [Self; 4] = [Self::LeaderElected, Self::LeaderLost, Self::IsrShrunk, Self::IsrExpanded];
+
+    /// Returns `None` if neither the leader nor the members of the ISR changed.
+    fn between(before: &PartitionImage, after: &PartitionImage) -> Option<Self> {
+        if before.leader != after.leader {
+            Some(if after.leader.is_some() { Self::LeaderElected } else { Self::LeaderLost })
+        } else if before.isr.iter().any(|member| !after.in_isr(member.broker)) {
+            Some(Self::IsrShrunk)
+        } else {
+            (after.isr.len() > before.isr.len()).then_some(Self::IsrExpanded)
+        }
+    }
+
+    fn message(self) -> &'static str {
+        match self {
+            Self::LeaderElected => "elected partition leader",
+            Self::LeaderLost => "partition is offline because no replica is eligible to lead",
+            Self::IsrShrunk => "shrank ISR",
+            Self::IsrExpanded => "expanded ISR",
+        }
+    }
+}
+
+/// Logs the changes of the entry at `index`. `image` must be the state before the entry.
+pub(crate) fn log_changes(image: &Image, index: MetadataIndex, events: &[Event]) {
+    let mut partitions = Vec::new();
+    for event in events {
+        match event {
+            Event::BrokerStandingChanged(changed) => log_broker_state(image, index, changed),
+            Event::PartitionChanged(changed) => {
+                let Some(before) = image.partition(&changed.key) else { continue };
+                let change = PartitionChange::between(before, &changed.partition);
+                partitions.extend(change.map(|change| (change, before, changed)));
+            }
+            _ => {}
+        }
+    }
+    for kind in PartitionChange::ALL {
+        let of_kind = || partitions.iter().filter(|(change, ..)| *change == kind);
+        let count = of_kind().count();
+        let is_summarized = count > MAX_INDIVIDUAL_MESSAGES;
+        if is_summarized {
+            info!(partitions = count, %index, "{} (summary)", kind.message());
+        }
+        for (_, before, changed) in of_kind() {
+            log_partition(image, kind, before, changed, is_summarized);
+        }
+    }
+}
+
+fn log_broker_state(image: &Image, index: MetadataIndex, changed: &BrokerStandingChanged) {
+    let was_shutting_down =
+        image.brokers.get(&changed.broker).is_some_and(|broker| broker.standing == Standing::ShuttingDown);
+    let message = match changed.standing {
+        Standing::Active => "unfenced broker",
+        Standing::ShuttingDown => "broker began controlled shutdown",
+        Standing::Fenced if was_shutting_down => "fenced broker after its controlled shutdown",
+        Standing::Fenced => "fenced broker",
+    };
+    info!(broker = %changed.broker, broker_epoch = %changed.broker_epoch, %index, "{message}");
+}
+
+fn log_partition(
+    image: &Image,
+    kind: PartitionChange,
+    before: &PartitionImage,
+    changed: &PartitionChanged,
+    is_summarized: bool,
+) {
+    let after = &changed.partition;
+    let isr = |partition: &PartitionImage| partition.isr.iter().map(|member| member.broker.get()).collect::<Vec<_>>();
+    let topic = || image.topic(&changed.key.topic_id).map_or("", |topic| topic.name.as_str());
+    let partition = changed.key.partition;
+    let (leader, previous_leader) = (BrokerId::to_wire(after.leader), BrokerId::to_wire(before.leader));
+    if is_summarized {
+        debug!(topic = topic(), %partition, leader, previous_leader, isr = ?isr(after), "{}", kind.message());
+    } else {
+        info!(
+            topic = topic(),
+            %partition,
+            leader,
+            previous_leader,
+            leader_epoch = after.leader_epoch.get(),
+            isr = ?isr(after),
+            previous_isr = ?isr(before),
+            "{}",
+            kind.message()
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_metadata::image::{IsrMember, LeaderRecovery, WalAck};
+    use sakia_protocol::ids::{BrokerEpoch, LeaderEpoch, Offset, PartitionEpoch};
+
+    use super::*;
+
+    /// Returns a partition that is led by the first member of `isr`.
+    fn partition(isr: &[i32]) -> PartitionImage {
+        let member = |id: &i32| IsrMember { broker: BrokerId::new(*id), broker_epoch: BrokerEpoch::new(1) };
+        PartitionImage {
+            replicas: [1, 2, 3].map(BrokerId::new).into(),
+            isr: isr.iter().map(member).collect(),
+            elr: Vec::new(),
+            last_known_leader: None,
+            leader: isr.first().copied().map(BrokerId::new),
+            leader_epoch: LeaderEpoch::ZERO,
+            partition_epoch: PartitionEpoch::ZERO,
+            recovery: LeaderRecovery::Recovered,
+            emptied: Vec::new(),
+            runs: Vec::new(),
+            wal_ack: WalAck::Replica,
+            log_start: Offset::ZERO,
+        }
+    }
+
+    #[test]
+    fn leader_change_takes_precedence_over_isr_change() {
+        let change = |before: &[i32], after: &[i32]| PartitionChange::between(&partition(before), &partition(after));
+        assert_eq!(change(&[1, 2], &[2]), Some(PartitionChange::LeaderElected));
+        assert_eq!(change(&[], &[2]), Some(PartitionChange::LeaderElected));
+        assert_eq!(change(&[1], &[]), Some(PartitionChange::LeaderLost));
+        assert_eq!(change(&[1, 2], &[1]), Some(PartitionChange::IsrShrunk));
+        assert_eq!(change(&[1], &[1, 3]), Some(PartitionChange::IsrExpanded));
+        assert_eq!(change(&[1, 2, 3], &[1, 3, 2]), None);
+    }
+}
