@@ -5,7 +5,7 @@ use std::process::Command;
 
 #[test]
 fn generated_pages_match_the_code() {
-    for (name, word) in [("SETTINGS.md", "settings"), ("METRICS.md", "metrics")] {
+    for (name, word) in [("CONFIGURATION.md", "settings"), ("METRICS.md", "metrics")] {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name);
         let text = std::fs::read_to_string(&page).unwrap_or_default();
         let printed = Command::new(env!("CARGO_BIN_EXE_sakia")).arg(word).output().expect("the program starts");

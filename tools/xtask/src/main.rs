@@ -4,7 +4,7 @@
 //! check                            format, tidy, lints, unit tests: before a commit (< 2 min warm)
 //! test                             everything: tidy, format, lints, all tests, client tests
 //! tidy                             crate edges, named crates, unsafe, headers
-//! docs                             writes docs/SETTINGS.md and docs/METRICS.md from the code
+//! docs                             writes docs/CONFIGURATION.md and docs/METRICS.md from the code
 //! sim --seeds N [--start S]        simulated clusters, one per seed
 //! sim --seed X [--trace]           one of them again
 //! planted                          known mistakes, one at a time: the simulator finds each
@@ -137,7 +137,7 @@ fn random_tests(step: Step) -> Step {
 }
 
 fn docs(steps: &mut Steps) {
-    for (page, word) in [("docs/SETTINGS.md", "settings"), ("docs/METRICS.md", "metrics")] {
+    for (page, word) in [("docs/CONFIGURATION.md", "settings"), ("docs/METRICS.md", "metrics")] {
         let command = cargo(&["run", "--release", "--quiet", "--package", "sakia", "--", word]);
         steps.write(page, command, &root().join(page));
     }

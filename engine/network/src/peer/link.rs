@@ -164,7 +164,8 @@ impl Shared {
             if self.closed.get() {
                 return Err(Closed);
             }
-            tracing::warn!(peer = %self.stream.peer(), correlation_id, "closing connection to peer: response has an unknown correlation ID");
+            let peer = self.stream.peer();
+            tracing::warn!(%peer, correlation_id, "closing connection to peer: response has an unknown correlation ID");
             return Err(Closed);
         };
         // The caller may have stopped waiting.
