@@ -2,7 +2,8 @@
 //!
 //! One AlterPartition request is in flight at a time, and the next one batches everything that was proposed meanwhile.
 //! Only the newest proposal of each partition is queued. A stale proposal is harmless because the controller checks its
-//! epochs. Accepted changes reach the shards as metadata events, so the error codes only decide whether to propose again.
+//! epochs. Accepted changes reach the shards as metadata events, so the error codes only decide whether to propose
+//! again.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -115,8 +115,8 @@ impl AutoTopicCreator {
         }
     }
 
-    /// Logs why `__consumer_offsets` cannot be created, because few clients report the reason. Clients keep retrying, so
-    /// the message is logged only when the error code changes.
+    /// Logs why `__consumer_offsets` cannot be created, because few clients report the reason. Clients keep retrying,
+    /// so the message is logged only when the error code changes.
     fn log_offsets_topic_failure(&self, results: &[(String, ErrorCode)]) {
         let Some((_, code)) = results.iter().find(|(name, _)| name == OFFSETS_TOPIC) else { return };
         let is_repeated = self.last_offsets_topic_result.replace(*code) == *code;

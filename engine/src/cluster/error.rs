@@ -27,7 +27,7 @@ pub(super) enum FatalError {
     InconsistentClusterId,
     #[error("partitions are assigned to this node.id; a read replica needs a node.id without assigned partitions")]
     ReadReplicaHasAssignments,
-    #[error("the controller rejected the registration with {}; check this broker's listeners, rack and features", .0.name())]
+    #[error("the controller rejected the registration with {}; check the listeners, rack and features", .0.name())]
     RegistrationRejected(ErrorCode),
     /// The process cannot continue, because WAL object keys contain the cluster incarnation and the shards hold epochs
     /// of the previous one.

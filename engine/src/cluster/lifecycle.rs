@@ -280,7 +280,10 @@ impl BrokerLifecycle {
                     ErrorCode::None => {
                         let epoch = BrokerEpoch::from_wire(response.broker_epoch);
                         let epoch = epoch.expect("a successful registration has a broker epoch");
-                        info!(%broker, %epoch, incarnation = %request.incarnation_id, "registered broker with the controller");
+                        info!(
+                            %broker, %epoch, incarnation = %request.incarnation_id,
+                            "registered broker with the controller"
+                        );
                         return Some(epoch);
                     }
                     code => self.on_registration_rejected(code),
@@ -360,8 +363,8 @@ impl BrokerLifecycle {
         levels.into_iter().filter(|(_, level)| *level > 0).map(feature).collect()
     }
 
-    /// Returns the cluster incarnation and index of the latest metadata that this broker has seen. Until the first image
-    /// arrives, they come from the checkpoint in the log directory.
+    /// Returns the cluster incarnation and index of the latest metadata that this broker has seen. Until the first
+    /// image arrives, they come from the checkpoint in the log directory.
     fn latest_metadata_position(&self) -> (Uuid, Option<MetadataIndex>) {
         let image = self.context.image.borrow();
         if !image.cluster_id.is_empty() {
@@ -454,7 +457,10 @@ impl BrokerLifecycle {
             Ok(response) => match ErrorCode::from_wire(response.error_code) {
                 ErrorCode::None => return self.on_heartbeat_response(state, &response),
                 ErrorCode::StaleBrokerEpoch | ErrorCode::BrokerIdNotRegistered if self.is_stopping() => {
-                    info!(%broker, %epoch, "skipping controlled shutdown because the controller no longer knows this broker epoch");
+                    info!(
+                        %broker, %epoch,
+                        "skipping controlled shutdown because the controller no longer knows this broker epoch"
+                    );
                     return Some(HeartbeatExit::Shutdown);
                 }
                 ErrorCode::StaleBrokerEpoch | ErrorCode::BrokerIdNotRegistered => {
@@ -469,7 +475,10 @@ impl BrokerLifecycle {
         }
         let failing_for = now() - *state.failing_since.get_or_insert(sent_at);
         if self.is_stopping() && failing_for >= UNREACHABLE_SHUTDOWN_TIMEOUT {
-            warn!(%broker, %epoch, "controlled shutdown failed because the controller is unavailable; shutting down anyway");
+            warn!(
+                %broker, %epoch,
+                "controlled shutdown failed because the controller is unavailable; shutting down anyway"
+            );
             return Some(HeartbeatExit::Shutdown);
         }
         None
@@ -518,7 +527,10 @@ impl BrokerLifecycle {
         let is_marked = image.brokers.get(&broker).is_some_and(|own| own.standing == Standing::ShuttingDown);
         if (is_marked || response.should_shut_down) && !state.has_logged_leadership_transfer {
             state.has_logged_leadership_transfer = true;
-            info!(%broker, epoch = %state.epoch, "the controller has moved partition leadership away for controlled shutdown");
+            info!(
+                %broker, epoch = %state.epoch,
+                "the controller has moved partition leadership away for controlled shutdown"
+            );
         }
     }
 }

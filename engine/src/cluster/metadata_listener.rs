@@ -344,7 +344,10 @@ impl MetadataListener {
             [has_epoch_changed.then_some(registered), have_brokers_changed.then_some(CombinerUpdate::Active(active))];
         for update in updates.into_iter().flatten() {
             if combiner.send(update).await.is_err() {
-                warn!(broker = %self.context.broker_id(), "failed to send a cluster update because the combiner has stopped");
+                warn!(
+                    broker = %self.context.broker_id(),
+                    "failed to send a cluster update because the combiner has stopped"
+                );
             }
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! | from | event | to |
 //! | --- | --- | --- |
-//! | any | The controller accepts a registration. | `Registered`, or `Retiring` if that epoch was already being retired |
+//! | any | The controller accepts a registration. | `Registered`, or `Retiring` if the epoch is being retired |
 //! | `Registered` | The broker needs a new epoch. | `Retiring` |
 //! | `Registered`, `Retiring` | The controller no longer knows the epoch. | `Lost` |
 //! | `Retiring` | The controller has moved leadership away. | `Retired` |

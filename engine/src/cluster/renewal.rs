@@ -10,8 +10,8 @@
 //! caught up, heartbeats request a shutdown, and the controller moves leadership away. The broker then registers with a
 //! new incarnation ID, and the combiner starts a new stream.
 //!
-//! The process keeps everything that it appended, so the new registration reports the retired epoch as cleanly shut down
-//! (R3). After a log loss it reports an unclean restart instead, and the shards repair their logs only after the
+//! The process keeps everything that it appended, so the new registration reports the retired epoch as cleanly shut
+//! down (R3). After a log loss it reports an unclean restart instead, and the shards repair their logs only after the
 //! controller has accepted it. If the process exits before that, the next process detects the same loss.
 
 use std::rc::Rc;
@@ -81,7 +81,10 @@ impl RegistrationRenewer {
             self.lifecycle.wait_for_renewal_request().await;
             let delay = self.throttle.remaining_delay(now());
             if !delay.is_zero() {
-                warn!(%broker, ?delay, "delaying the renewal of the broker epoch; followers use direct replication until then");
+                warn!(
+                    %broker, ?delay,
+                    "delaying the renewal of the broker epoch; followers use direct replication until then"
+                );
                 sleep(delay).await;
             }
             // If the registration is lost at this point and later regains its epoch, the lifecycle repeats the request.
@@ -108,8 +111,8 @@ impl RegistrationRenewer {
     }
 }
 
-/// Stops all shards from accepting produce requests and waits up to two seconds for their followers to catch up, so that
-/// the next leaders have the records that were produced with `acks=1`.
+/// Stops all shards from accepting produce requests and waits up to two seconds for their followers to catch up, so
+/// that the next leaders have the records that were produced with `acks=1`.
 pub async fn hand_over(shards: &[Sender<ClusterUpdate>]) {
     let mut receivers = Vec::new();
     let drained = timeout(DRAIN_TIMEOUT, async {
@@ -124,7 +127,10 @@ pub async fn hand_over(shards: &[Sender<ClusterUpdate>]) {
         }
     });
     if drained.await.is_err() {
-        warn!(timeout = ?DRAIN_TIMEOUT, "followers did not catch up before the leadership transfer; records produced with acks=1 may be lost");
+        warn!(
+            timeout = ?DRAIN_TIMEOUT,
+            "followers did not catch up before the leadership transfer; records produced with acks=1 may be lost"
+        );
     }
 }
 

@@ -113,7 +113,7 @@ impl StrayCleaner {
             ImageFreshness::Stale => {
                 error!(
                     broker = %self.context.broker_id(), index = %image.index, checkpoint = ?previous,
-                    "the controller's metadata is older than this log directory; keeping partitions that it does not know"
+                    "the controller's metadata is older than this log directory; keeping unknown partitions"
                 );
                 previous.map_or(current, |previous| MetadataSeen { is_lost: true, ..previous })
             }
@@ -151,7 +151,10 @@ impl StrayCleaner {
             let Some(topic_id) = topic_of(&log_dir.join(dir.name())).await? else { continue };
             if is_stray(image, &self.context.config, &dir, topic_id) {
                 let retention_days = STRAY_RETENTION.as_secs() / 86_400;
-                warn!(dir = dir.name(), %topic_id, retention_days, "marking partition as stray because it is not assigned to this broker");
+                warn!(
+                    dir = dir.name(), %topic_id, retention_days,
+                    "marking partition as stray because it is not assigned to this broker"
+                );
                 set_aside(log_dir, &dir, wall_clock_ms()).await?;
             }
         }

@@ -1,9 +1,9 @@
 //! Creates this broker's partition of `__remote_wal_log_metadata`, in which it records the WAL objects that it uploads
 //! (R24).
 //!
-//! The controller assigns each broker a partition number when it first registers. This module creates the topic, or adds
-//! partitions up to that number, and places each partition on the broker that writes to it. Nothing blocks on this:
-//! until the partition exists, its records are dropped and counted in a metric.
+//! The controller assigns each broker a partition number when it first registers. This module creates the topic, or
+//! adds partitions up to that number, and places each partition on the broker that writes to it. Nothing blocks on
+//! this: until the partition exists, its records are dropped and counted in a metric.
 
 use std::rc::Rc;
 use std::time::Duration;
