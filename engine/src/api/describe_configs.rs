@@ -54,7 +54,7 @@ fn topic_rows(context: &ApiContext, resource: &DescribeConfigsResource) -> Rows 
     let name = &resource.resource_name;
     let topic = context.replicas.with_image(|image| image.topic_named(name).cloned());
     let topic = topic.ok_or_else(|| (ErrorCode::UnknownTopicOrPartition, format!("no topic is named {name}")))?;
-    let settings = context.replicas.topic_settings(&topic);
+    let settings = context.replicas.metadata().topic_config(&topic);
     let asked = TOPIC.iter().filter(|setting| is_asked(resource, setting.name));
     let used = asked.filter_map(|setting| {
         let source = if topic.configs.contains_key(setting.name) { SOURCE_TOPIC } else { SOURCE_DEFAULT };

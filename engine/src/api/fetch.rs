@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::sync::semaphore::Held;
-use sakia_io::{Answer, Elapsed, Moment, Reply, Signal, now, oneshot, timeout};
+use sakia_io::{Elapsed, Moment, Reply, Signal, now, oneshot, timeout};
 use sakia_log::AtLeastOne;
 use sakia_metrics::Waits;
 use sakia_network::connection::{Heat, LocalFuture, Request, Response};
@@ -26,9 +26,11 @@ use sakia_protocol::ids::TopicId;
 use sakia_protocol::topic_ref::TopicRef;
 
 use super::{ApiContext, name_and_id, partition_meant, replica_fetch, topic_meant};
-use crate::partition::messages::{ConsumerReader, PartitionRead, ReadResult, Waiting};
+use crate::partition::messages::{
+    ConsumerReadResult, ConsumerReader, FetchPartitionData, PartitionRead, ReadStatus, Waiting,
+};
 use crate::placement::ShardId;
-use crate::replica_manager::messages::{FetchOrder, Reader, ReplicaMessage};
+use crate::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
 
 /// Longest wait of a consumer's fetch, whatever it asks for.
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
@@ -55,7 +57,7 @@ pub(super) struct Fetching {
     /// Reads of partitions that exist, in request order.
     pub(super) reads: Vec<PartitionRead>,
     /// Rows that are answered without a read.
-    pub(super) failed: Vec<ReadResult>,
+    pub(super) failed: Vec<FetchPartitionData>,
     pub(super) bytes_max: usize,
     pub(super) bytes_min: usize,
     pub(super) deadline: Moment,
@@ -135,7 +137,7 @@ fn take_apart(context: &ApiContext, view: &FetchView, fetching: &mut Fetching) {
                     bytes_max: usize::try_from(partition.partition_max_bytes).unwrap_or(0),
                     bytes_until: None,
                 }),
-                Err(code) => fetching.failed.push(ReadResult::error(row, code)),
+                Err(code) => fetching.failed.push(FetchPartitionData::error(row, code)),
             }
             row += 1;
         }
@@ -156,8 +158,7 @@ async fn consumer(
 ) -> Response {
     // Only reads of the slow store are charged to somebody.
     let client_id = request.client_id.as_deref().filter(|_| context.has_tiered_storage).map(Arc::from);
-    let reader =
-        Reader::Consumer(ConsumerReader { session: request.session, rack, client_id, isolation: fetching.isolation });
+    let reader = ConsumerReader { session: request.session, rack, client_id, isolation: fetching.isolation };
     let mut needs_tier = false;
     let asked = fetching.bytes_max;
     let wanted = fetching.reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(asked);
@@ -168,16 +169,10 @@ async fn consumer(
         let waiter = Signal::new();
         let expired = now() >= fetching.deadline;
         let parked = (!expired).then(|| Waiting { session: request.session, signal: waiter.clone() });
-        let results = read_all(&context, &fetching, &reader, parked).await;
-        let bytes: usize = results.iter().map(ReadResult::record_bytes).sum();
-        let failed = !fetching.failed.is_empty()
-            || results.iter().any(|row| {
-                row.error != ErrorCode::None
-                    || row.preferred_replica.is_some()
-                    || row.diverging.is_some()
-                    || row.is_urgent
-            });
-        let awaits_tier = !failed && results.iter().any(|row| row.awaits_tier);
+        let results = read_for_consumer(&context, &fetching, &reader, parked).await;
+        let bytes: usize = results.iter().map(|result| result.data.record_bytes()).sum();
+        let failed = !fetching.failed.is_empty() || results.iter().any(ConsumerReadResult::must_respond_now);
+        let awaits_tier = !failed && results.iter().any(|result| result.status == ReadStatus::RemotePending);
         if awaits_tier && !needs_tier {
             needs_tier = true;
             fetching.deadline = now() + context.config.tier.fetch_wait_max;
@@ -192,12 +187,13 @@ async fn consumer(
         // With less room than it asked for, waiting would not bring it to its minimum.
         let is_all = is_short || (needs_tier && !awaits_tier);
         if expired || failed || bytes >= fetching.bytes_min || (is_all && bytes > 0) {
-            let heat = if results.iter().any(|row| row.is_from_tier) {
+            let heat = if results.iter().any(|result| result.status == ReadStatus::FromTieredStorage) {
                 Heat::Cold(context.remote_read_throttle.clone())
             } else {
                 Heat::Hot
             };
-            return match write(&context, &request, &fetching, results, None) {
+            let entries = results.into_iter().map(|result| result.data).collect();
+            return match write(&context, &request, &fetching, entries, None) {
                 Response::Pieces(pieces) => Response::Roomy(pieces, room, heat),
                 other => other,
             };
@@ -220,63 +216,70 @@ async fn room(context: &ApiContext, wanted: usize, deadline: Moment) -> Held {
     }
 }
 
-/// Reads every partition once, each shard its own. Of a consumer's bounds only the first partition with records may take
-/// one batch too much (KIP-74), so only one shard is allowed to; if that one finds nothing, and what others found does not
-/// fit, the first of them is read again.
-pub(super) async fn read_all(
+/// Reads every partition once.
+///
+/// Only the first partition with records may exceed the limits by one batch (KIP-74), so only the shard of the first
+/// partition is allowed to. If that yields no records at all, the first partition whose batch did not fit is read again.
+async fn read_for_consumer(
     context: &ApiContext,
     fetching: &Fetching,
-    reader: &Reader,
+    consumer: &ConsumerReader,
     waiter: Option<Waiting>,
-) -> Vec<ReadResult> {
-    let mut by_shard: BTreeMap<ShardId, Vec<PartitionRead>> = BTreeMap::new();
-    for read in &fetching.reads {
-        by_shard.entry(context.replicas.placement.owner(&read.key)).or_default().push(read.clone());
-    }
-    // Each shard may give its part: together no more than was asked for, and one batch.
-    let share = fetching.bytes_max / by_shard.len().max(1);
-    let foremost = fetching.reads.first().map(|read| context.replicas.placement.owner(&read.key));
-    let mut answers = Vec::with_capacity(by_shard.len());
-    for (owner, reads) in by_shard {
-        let may_exceed = foremost == Some(owner) || matches!(reader, Reader::Replica(_));
-        let first = if may_exceed { AtLeastOne::Yes } else { AtLeastOne::No };
-        let (reader, waiter) = (reader.clone(), waiter.clone());
-        let order = |reply| FetchOrder { reads, bytes_max: share, first, reader, waiter, reply };
-        answers.extend(hand_over(context, owner, order).await);
-    }
-    let mut results = Vec::with_capacity(fetching.reads.len());
-    for answer in answers {
-        results.extend(answer.await.unwrap_or_default());
-    }
-    if results.iter().all(|row| row.records.is_empty())
-        && let Some(place) = foremost_withheld(&results)
-        && let Some(read) = fetching.reads.iter().find(|read| read.row == results[place].row)
+) -> Vec<ConsumerReadResult> {
+    let request = |reads, bytes_max, at_least_one, waiter, reply| {
+        let consumer = consumer.clone();
+        ReplicaMessage::ConsumerFetch(ConsumerFetchRequest { reads, bytes_max, at_least_one, consumer, waiter, reply })
+    };
+    let mut results = read_on_shards(context, &fetching.reads, fetching.bytes_max, |reads, bytes_max, reply| {
+        let has_first_read = reads[0].row == fetching.reads[0].row;
+        let at_least_one = if has_first_read { AtLeastOne::Yes } else { AtLeastOne::No };
+        request(reads, bytes_max, at_least_one, waiter.clone(), reply)
+    })
+    .await;
+    if results.iter().all(|result| result.data.records.is_empty())
+        && let Some(index) = first_withheld(&results)
+        && let Some(read) = fetching.reads.iter().find(|read| read.row == results[index].data.row)
     {
-        let (reads, bytes_max, first) = (vec![read.clone()], fetching.bytes_max, AtLeastOne::Yes);
-        let owner = context.replicas.placement.owner(&read.key);
-        let reader = reader.clone();
-        let order = |reply| FetchOrder { reads, bytes_max, first, reader, waiter: None, reply };
-        if let Some(answer) = hand_over(context, owner, order).await {
-            results.splice(place..=place, answer.await.unwrap_or_default());
+        let (reply, response) = oneshot();
+        let request = request(vec![read.clone()], fetching.bytes_max, AtLeastOne::Yes, None, reply);
+        if context.replicas.deliver(context.replicas.placement.owner(&read.key), request).await {
+            results.splice(index..=index, response.await.unwrap_or_default());
         }
     }
     results
 }
 
-/// Where the row that comes first in the request stands, of those whose records did not fit.
-fn foremost_withheld(results: &[ReadResult]) -> Option<usize> {
-    let withheld = results.iter().enumerate().filter(|(_, row)| row.is_withheld);
-    withheld.min_by_key(|(_, row)| row.row).map(|(place, _)| place)
+/// Returns the index of the withheld result that comes first in the request.
+fn first_withheld(results: &[ConsumerReadResult]) -> Option<usize> {
+    let withheld = results.iter().enumerate().filter(|(_, result)| result.status == ReadStatus::Withheld);
+    withheld.min_by_key(|(_, result)| result.data.row).map(|(index, _)| index)
 }
 
-/// Hands reads to their shard; `None` if it is gone.
-async fn hand_over(
+/// Sends each shard a request for its reads, with an equal share of `bytes_max`, and collects the results. A shard that
+/// is stopping contributes none.
+pub(super) async fn read_on_shards<T: Send>(
     context: &ApiContext,
-    owner: ShardId,
-    order: impl FnOnce(Reply<Vec<ReadResult>>) -> FetchOrder,
-) -> Option<Answer<Vec<ReadResult>>> {
-    let (reply, answer) = oneshot();
-    context.replicas.deliver(owner, ReplicaMessage::Fetch(order(reply))).await.then_some(answer)
+    reads: &[PartitionRead],
+    bytes_max: usize,
+    request: impl Fn(Vec<PartitionRead>, usize, Reply<Vec<T>>) -> ReplicaMessage,
+) -> Vec<T> {
+    let mut by_shard: BTreeMap<ShardId, Vec<PartitionRead>> = BTreeMap::new();
+    for read in reads {
+        by_shard.entry(context.replicas.placement.owner(&read.key)).or_default().push(read.clone());
+    }
+    let share = bytes_max / by_shard.len().max(1);
+    let mut responses = Vec::with_capacity(by_shard.len());
+    for (owner, reads) in by_shard {
+        let (reply, response) = oneshot();
+        if context.replicas.deliver(owner, request(reads, share, reply)).await {
+            responses.push(response);
+        }
+    }
+    let mut results = Vec::with_capacity(reads.len());
+    for response in responses {
+        results.extend(response.await.unwrap_or_default());
+    }
+    results
 }
 
 /// Writes the answer. Rows without a result (a shard is stopping) say NOT_LEADER_OR_FOLLOWER.
@@ -284,13 +287,13 @@ pub(super) fn write(
     context: &ApiContext,
     request: &Request,
     fetching: &Fetching,
-    mut results: Vec<ReadResult>,
+    mut results: Vec<FetchPartitionData>,
     private: Option<&[u8]>,
 ) -> Response {
     results.extend(fetching.failed.iter().cloned());
     results.sort_unstable_by_key(|row| row.row);
-    let leaders: Vec<_> = results.iter().filter_map(|row| Some(row.leader?.0)).collect();
-    let addresses = context.replicas.addresses_of(leaders);
+    let leaders: Vec<_> = results.iter().filter_map(|row| Some(row.current_leader?.0)).collect();
+    let addresses = context.replicas.metadata().endpoints(leaders);
     let endpoints: Vec<NodeEndpoint<'_>> = addresses
         .iter()
         .map(|(id, host, port, rack)| NodeEndpoint { id: *id, host, port: *port, rack: rack.as_deref() })
@@ -305,7 +308,7 @@ pub(super) fn write(
 fn write_rows(
     request: &Request,
     fetching: &Fetching,
-    results: Vec<ReadResult>,
+    results: Vec<FetchPartitionData>,
     endpoints: &[NodeEndpoint<'_>],
     private: Option<&[u8]>,
 ) -> Result<Vec<bytes::Bytes>, sakia_protocol::codec::WireError> {
@@ -322,19 +325,20 @@ fn write_rows(
         writer.topic(by, topic.rows.len())?;
         for (row, index) in &topic.rows {
             let result = results.next_if(|result| result.row == *row);
-            let result = result.unwrap_or_else(|| ReadResult::error(*row, ErrorCode::NotLeaderOrFollower));
+            let result = result.unwrap_or_else(|| FetchPartitionData::error(*row, ErrorCode::NotLeaderOrFollower));
             request.notes.error(result.error.code());
             let partition = FetchedPartition {
                 index: *index,
                 error_code: result.error.code(),
                 high_watermark: result.high_watermark,
-                last_stable_offset: result.last_stable,
-                log_start_offset: result.log_start,
-                aborted_transactions: (fetching.isolation == Isolation::ReadCommitted).then_some(&result.aborted),
+                last_stable_offset: result.last_stable_offset,
+                log_start_offset: result.log_start_offset,
+                aborted_transactions: (fetching.isolation == Isolation::ReadCommitted)
+                    .then_some(&result.aborted_transactions),
                 preferred_read_replica: result.preferred_replica,
-                diverging_epoch: result.diverging.map(|(epoch, end_offset)| DivergingEpoch { epoch, end_offset }),
+                diverging_epoch: result.diverging_epoch.map(|(epoch, end_offset)| DivergingEpoch { epoch, end_offset }),
                 current_leader: result
-                    .leader
+                    .current_leader
                     .map(|(leader, leader_epoch)| CurrentLeader { leader_id: Some(leader), leader_epoch }),
                 snapshot_id: None,
             };

@@ -57,8 +57,8 @@ async fn find(context: &ApiContext, key: String, key_type: i8) -> Coordinator {
         let why = "there is no offsets topic yet; if none comes: are there as many brokers as offsets.topic.replication.factor says?";
         return refused(key, ErrorCode::CoordinatorNotAvailable, why);
     };
-    let leader = context.replicas.leader_of(&partition).map(|(leader, _)| leader);
-    let address = leader.and_then(|leader| context.replicas.addresses_of(vec![leader]).pop());
+    let leader = context.replicas.metadata().leader_of(&partition).map(|(leader, _)| leader);
+    let address = leader.and_then(|leader| context.replicas.metadata().endpoints(vec![leader]).pop());
     match address {
         Some((id, host, port, _)) => Coordinator {
             key,

@@ -90,7 +90,7 @@ fn is_name(body: &GroupBody, group: &str) -> bool {
 
 async fn ask_at(context: &ApiContext, request: &Request, key: PartitionKey, body: GroupBody) -> GroupAnswer {
     let refused = body.refused(ErrorCode::CoordinatorNotAvailable);
-    if context.replicas.leader_of(&key).is_none_or(|(leader, _)| leader != context.config.node_id) {
+    if context.replicas.metadata().leader_of(&key).is_none_or(|(leader, _)| leader != context.config.node_id) {
         return body.refused(ErrorCode::NotCoordinator);
     }
     let asked = GroupRequest {

@@ -118,7 +118,7 @@ async fn row(
         timestamp => Question::OffsetFor { timestamp, isolation: asked.isolation, search: asked.search },
     };
     let epoch = LeaderEpoch::from_wire(wanted.current_leader_epoch);
-    match context.replicas.ask(key, epoch, question).await {
+    match context.replicas.query_offset(key, epoch, question).await {
         LogAnswer::Offset { timestamp, offset, epoch } => ListOffsetsPartitionResponse {
             partition_index: wanted.partition_index,
             error_code: ErrorCode::None.code(),

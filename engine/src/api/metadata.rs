@@ -20,7 +20,7 @@ use sakia_protocol::messages::metadata::{
 
 use super::{ApiContext, decode, each_once, respond};
 use crate::cluster::messages::ControlMessage;
-use crate::partition::read_replica::is_copied;
+use crate::partition::is_copied;
 
 /// "Not asked for" in the fields of authorized operations.
 const OPERATIONS_UNKNOWN: i32 = i32::MIN;
@@ -120,7 +120,7 @@ fn missing(name: Option<String>, topic_id: Uuid, error: ErrorCode) -> MetadataRe
 
 fn describe(context: &ApiContext, image: &Image, topic: &TopicImage) -> MetadataResponseTopic {
     let mut copying: Vec<i32> = image.read_replicas().map(BrokerId::get).collect();
-    if !copying.is_empty() && !is_copied(topic, &context.replicas.topic_settings(topic)) {
+    if !copying.is_empty() && !is_copied(topic, &context.replicas.metadata().topic_config(topic)) {
         copying.clear();
     }
     let rows = topic.partitions.iter().zip(0..).map(|(partition, index)| {

@@ -145,7 +145,7 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
     if !SUPPORTED.iter().any(|(k, min, max)| *k == key && (*min..=*max).contains(&request.api_version)) {
         return ready(unsupported(&request));
     }
-    context.replicas.wait_for_cluster().await;
+    context.replicas.metadata().wait_until_loaded().await;
     match key {
         ApiKey::Produce => produce::start(context, request).await,
         ApiKey::Fetch => fetch::start(context, request, state),

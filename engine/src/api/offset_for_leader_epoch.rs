@@ -41,7 +41,7 @@ async fn row(context: &ApiContext, key: PartitionKey, wanted: &OffsetForLeaderPa
         return end(wanted, ErrorCode::None, None);
     };
     let current = LeaderEpoch::from_wire(wanted.current_leader_epoch);
-    match context.replicas.ask(key, current, Question::EndOfEpoch { epoch }).await {
+    match context.replicas.query_offset(key, current, Question::EndOfEpoch { epoch }).await {
         LogAnswer::Epoch(found) => end(wanted, ErrorCode::None, found),
         LogAnswer::Refused(refusal) => end(wanted, refusal.code, None),
         LogAnswer::Offset { .. } => unreachable!("a question about an epoch is answered with an epoch"),

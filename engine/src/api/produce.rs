@@ -29,7 +29,7 @@ use sakia_protocol::topic_ref::TopicRef;
 
 use super::metadata::INTERNAL_TOPICS;
 use super::{ApiContext, name_and_id, note_trailing, partition_meant, ready, respond, topic_meant};
-use crate::partition::leader::DECOMPRESSED_BYTES_MAX;
+use crate::partition::DECOMPRESSED_BYTES_MAX;
 use crate::partition::messages::{Acks, Produced, Refusal};
 use crate::placement::ShardId;
 use crate::replica_manager::messages::{ProduceBatch, ProduceOrder, ProduceResult, ReplicaMessage};
@@ -154,7 +154,7 @@ impl Gate {
             return Self { topic: Err(no_transactions()) };
         }
         let topic = topic_meant(context, wanted).map_err(Refusal::code).map(|topic| {
-            let settings = context.replicas.topic_settings(&topic);
+            let settings = context.replicas.metadata().topic_config(&topic);
             (topic, settings)
         });
         Self { topic }
@@ -181,7 +181,10 @@ impl Gate {
             // Whether it can be appended at present is the owner's word; here it decides which fault of a bad batch is told.
             let asks_replicas = image.wal_ack == WalAck::Replica;
             if image.leader != Some(context.config.node_id) {
-                Refusal { leader: context.replicas.leader_of(&key), ..Refusal::code(ErrorCode::NotLeaderOrFollower) }
+                Refusal {
+                    leader: context.replicas.metadata().leader_of(&key),
+                    ..Refusal::code(ErrorCode::NotLeaderOrFollower)
+                }
             } else if acks == Acks::All
                 && asks_replicas
                 && image.isr.len() < settings.min_insync.min(image.replicas.len())
@@ -306,5 +309,5 @@ fn endpoints(context: &ApiContext, leaders: Vec<BrokerId>) -> Vec<NodeEndpoint> 
         port: i32::from(port),
         rack,
     };
-    context.replicas.addresses_of(leaders).into_iter().map(endpoint).collect()
+    context.replicas.metadata().endpoints(leaders).into_iter().map(endpoint).collect()
 }

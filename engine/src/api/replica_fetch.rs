@@ -23,9 +23,9 @@ use sakia_replication::fetch_table::{FetchRow, FetchTable, TableError};
 use sakia_replication::read_ahead::{Reach, Through};
 
 use super::ApiContext;
-use super::fetch::{Fetching, FetchingTopic, read_all, write};
-use crate::partition::messages::{PartitionRead, ReadResult, ReplicaReader, Waiting};
-use crate::replica_manager::messages::Reader;
+use super::fetch::{Fetching, FetchingTopic, read_on_shards, write};
+use crate::partition::messages::{FetchPartitionData, PartitionRead, ReplicaReadResult, ReplicaReader, Waiting};
+use crate::replica_manager::messages::{ReplicaFetchRequest, ReplicaMessage};
 
 /// A new high watermark alone answers a follower's fetch after this wait (R9).
 const HIGH_WATERMARK_WAKE: Duration = Duration::from_millis(5);
@@ -65,7 +65,7 @@ pub(super) async fn answer(
         through: Through::default(),
     };
     let results = wait_for_rows(&context, &request, &fetching, &mut table, reader).await;
-    let records: usize = results.iter().map(ReadResult::record_bytes).sum();
+    let records: usize = results.iter().map(|result| result.data.record_bytes()).sum();
     let (results, private) = tell(&mut table, &fetching.reads, results);
     fetching.topics = topics(&table, &results);
     state.replace(table);
@@ -74,7 +74,7 @@ pub(super) async fn answer(
         let whole: usize = pieces.iter().map(bytes::Bytes::len).sum();
         let control = u64::try_from(whole.saturating_sub(records)).unwrap_or(0);
         context.metrics.replication_control_bytes_out.add(control);
-        if context.replicas.is_in_other_zone(replica.id) {
+        if context.replicas.metadata().is_in_other_zone(replica.id) {
             let asked = u64::try_from(request.frame.len()).unwrap_or(0);
             context.metrics.cost.control_bytes.add(asked + control);
             context.metrics.cost.record_bytes.add(u64::try_from(records).unwrap_or(0));
@@ -131,16 +131,21 @@ async fn wait_for_rows(
     fetching: &Fetching,
     table: &mut FetchTable,
     replica: ReplicaReader,
-) -> Vec<ReadResult> {
+) -> Vec<ReplicaReadResult> {
     let mut deadline = fetching.deadline;
     loop {
-        let reader = Reader::Replica(ReplicaReader { through: table.ahead.through(), ..replica.clone() });
+        let through = table.ahead.through();
         let waiter = Signal::new();
         let last = now() >= deadline || request.successor.is_raised();
         let parked = (!last).then(|| Waiting { session: request.session, signal: waiter.clone() });
-        let results = read_all(context, fetching, &reader, parked).await;
-        let reach = table.ahead.look(results.iter().filter_map(|row| row.lacks));
-        if results.iter().any(|row| row.error != ErrorCode::None || row.has_data()) {
+        let results: Vec<ReplicaReadResult> =
+            read_on_shards(context, &fetching.reads, fetching.bytes_max, |reads, bytes_max, reply| {
+                let (replica, waiter) = (ReplicaReader { through, ..replica.clone() }, parked.clone());
+                ReplicaMessage::ReplicaFetch(ReplicaFetchRequest { reads, bytes_max, replica, waiter, reply })
+            })
+            .await;
+        let reach = table.ahead.look(results.iter().filter_map(|result| result.first_missing_object));
+        if results.iter().any(ReplicaReadResult::must_respond_now) {
             return results;
         }
         if reach == Reach::Further {
@@ -149,13 +154,14 @@ async fn wait_for_rows(
         if last {
             return results;
         }
-        let has_news = |row: &ReadResult| {
-            row.high_watermark.zip(row.log_start).is_some_and(|(reached, start)| table.lacks(row.row, reached, start))
+        let has_news = |ReplicaReadResult { data, .. }: &ReplicaReadResult| {
+            let offsets = data.high_watermark.zip(data.log_start_offset);
+            offsets.is_some_and(|(high_watermark, log_start)| table.lacks(data.row, high_watermark, log_start))
         };
         if results.iter().any(has_news) {
             deadline = deadline.min(now() + HIGH_WATERMARK_WAKE);
         }
-        let again = results.iter().filter_map(|row| row.again_at).min().map(Moment::from_duration);
+        let again = results.iter().filter_map(|result| result.retry_at).min().map(Moment::from_duration);
         let until = again.map_or(deadline, |again| again.min(deadline)).max(now());
         let woken = either(sleep_until(until), either(waiter.wait(), request.successor.wait()));
         match request.wait_for(woken).await {
@@ -171,9 +177,9 @@ async fn wait_for_rows(
 fn tell(
     table: &mut FetchTable,
     reads: &[PartitionRead],
-    mut results: Vec<ReadResult>,
-) -> (Vec<ReadResult>, WalResponse) {
-    results.sort_unstable_by_key(|result| result.row);
+    mut results: Vec<ReplicaReadResult>,
+) -> (Vec<FetchPartitionData>, WalResponse) {
+    results.sort_unstable_by_key(|result| result.data.row);
     let mut private = WalResponse {
         mode: ReplyMode::References,
         objects: objects(&results),
@@ -184,29 +190,30 @@ fn tell(
     let mut results = results.into_iter().peekable();
     let mut left = Vec::new();
     for read in reads {
-        let result = results.next_if(|result| result.row == read.row);
-        let result = result.unwrap_or_else(|| ReadResult::error(read.row, ErrorCode::NotLeaderOrFollower));
+        let result = results.next_if(|result| result.data.row == read.row);
+        let result =
+            result.unwrap_or_else(|| FetchPartitionData::error(read.row, ErrorCode::NotLeaderOrFollower).into());
         if !result.references.is_empty() {
             private.named.push(u32::try_from(read.row).expect("rows of a request are bounded"));
         }
         // Where two logs part, what is committed here says nothing of the other one.
         if let (Some(high_watermark), Some(log_start), None) =
-            (result.high_watermark, result.log_start, result.diverging)
+            (result.data.high_watermark, result.data.log_start_offset, result.data.diverging_epoch)
         {
             private.news.extend(table.tell(read.row, high_watermark, log_start));
         }
-        if !result.records.is_empty() {
+        if !result.data.records.is_empty() {
             private.mode = ReplyMode::Fallback;
         }
-        if result.error != ErrorCode::None || result.diverging.is_some() || !result.records.is_empty() {
-            left.push(result);
+        if result.needs_partition_entry() {
+            left.push(result.data);
         }
     }
     (left, private)
 }
 
 /// The topics of the rows that an answer has.
-fn topics(table: &FetchTable, results: &[ReadResult]) -> Vec<FetchingTopic> {
+fn topics(table: &FetchTable, results: &[FetchPartitionData]) -> Vec<FetchingTopic> {
     let mut topics: Vec<FetchingTopic> = Vec::new();
     for result in results {
         let PartitionKey { topic_id, partition } = table.rows()[result.row].key;
@@ -220,7 +227,7 @@ fn topics(table: &FetchTable, results: &[ReadResult]) -> Vec<FetchingTopic> {
 }
 
 /// The objects of a reply in the order of their stream: each once, to be read as far as the last slice that is wanted of it.
-fn objects(results: &[ReadResult]) -> Vec<ReferencedObject> {
+fn objects(results: &[ReplicaReadResult]) -> Vec<ReferencedObject> {
     let mut ends: BTreeMap<ObjectReference, u32> = BTreeMap::new();
     for slice in results.iter().flat_map(|row| &row.references) {
         let end = ends.entry(slice.object).or_default();

@@ -30,7 +30,7 @@ use tracing::{error, warn};
 
 use super::context::ClusterContext;
 use super::error::FatalError;
-use crate::partition::read_replica::is_copied;
+use crate::partition::is_copied;
 
 /// The interval between checks for expired stray directories.
 const STRAY_CHECK_INTERVAL: Duration = Duration::from_hours(1);

@@ -19,8 +19,8 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta};
 use tracing::{debug, error, info, warn};
 
 use super::{CoordinatorRuntime, clock};
-use crate::partition::leader::DECOMPRESSED_BYTES_MAX;
-use crate::partition::{Partition, read_error};
+use crate::partition::DECOMPRESSED_BYTES_MAX;
+use crate::partition::{Partition, read_error_code};
 
 /// The maximum bytes per read of the offsets topic.
 const REPLAY_BYTES: usize = 1 << 20;
@@ -51,7 +51,7 @@ pub(super) async fn load(runtime: Rc<CoordinatorRuntime>, partition: Rc<Partitio
             match loader.replay_next(from..below, skipped, failed_reads).await {
                 Ok(reached) => ((from, skipped), failed_reads) = (reached, 0),
                 Err(error) => {
-                    let code = read_error(&error).name();
+                    let code = read_error_code(&error).name();
                     warn!(partition = %partition.key(), code, %error, "failed to read the offsets topic; retrying");
                     failed_reads += 1;
                     sleep(READ_RETRY_BACKOFF).await;

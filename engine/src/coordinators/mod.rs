@@ -29,7 +29,7 @@ use sakia_protocol::batch::{BatchBuilder, CheckedBatch, Compression, NewRecord};
 use sakia_protocol::ids::{LeaderEpoch, PartitionIndex, PartitionKey};
 use tracing::debug;
 
-use super::partition::{Appending, Partition};
+use super::partition::{Partition, PendingAppend};
 use crate::partition::messages::{Acks, Refusal};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use metrics::CoordinatorMetrics;
@@ -181,7 +181,7 @@ impl CoordinatorRuntime {
         spawn(Class::Foreground, async move {
             let stored = match appended {
                 Err(refusal) => Err(refusal.code),
-                Ok((partition, appending)) => match timeout(COMMIT_TIMEOUT, partition.settle(appending)).await {
+                Ok((partition, appending)) => match timeout(COMMIT_TIMEOUT, partition.wait_for_acks(appending)).await {
                     Ok(outcome) => outcome.map(drop).map_err(|refusal| refusal.code),
                     Err(_) => Err(ErrorCode::RequestTimedOut),
                 },
@@ -240,13 +240,13 @@ fn append_to_log(
     replicas: &Rc<ReplicaManager>,
     key: PartitionKey,
     append: &Append,
-) -> Result<(Rc<Partition>, Appending), Refusal> {
+) -> Result<(Rc<Partition>, PendingAppend), Refusal> {
     let partition = replicas.partition(&key).ok_or_else(|| Refusal::code(ErrorCode::NotCoordinator))?;
     let (last, others) = build_batches(&append.records, wall_clock_ms())?;
     for batch in others {
-        partition.produce(replicas, &batch, Acks::All)?;
+        partition.append_as_leader(&batch, Acks::All)?;
     }
-    let appending = partition.produce(replicas, &last, Acks::All)?;
+    let appending = partition.append_as_leader(&last, Acks::All)?;
     Ok((partition, appending))
 }
 

@@ -1,6 +1,6 @@
-//! Who waits for a partition: produce requests for an end, readers for a change.
+//! Delayed operations: produce requests that wait for an offset, and fetches that wait for a change.
 //!
-//! Invariant: a waiter is told exactly once, or finds its question dropped when the partition goes.
+//! Each waiter is notified at most once. If the partition is dropped first, a waiting produce sees a closed channel.
 
 use std::collections::BTreeMap;
 
@@ -8,124 +8,127 @@ use sakia_io::{Answer, Reply, Signal, oneshot};
 use sakia_protocol::ids::Offset;
 use sakia_protocol::planted::{Planted, is_planted};
 
-use crate::partition::messages::Waiting;
+use super::messages::Waiting;
 
-/// Readers that changes of one partition wake. At the bound a further one waits for its time (`fetch.max.wait.ms`), then reads.
-const WAITERS_PER_PARTITION_MAX: usize = 4096;
+/// The maximum number of consumer fetches, and of replica fetches, that one partition tracks. A further fetch is not
+/// woken by changes, and reads again after `fetch.max.wait.ms`.
+const FETCH_WAITERS_MAX: usize = 4096;
 
-/// What a produce request waits for.
+/// The condition under which a produced batch is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Until {
-    /// The leader's stored end (acks=1).
-    Stored,
-    /// The high watermark (acks=all).
-    HighWatermark,
+pub(super) enum AckCondition {
+    /// The leader has written the batch (acks=1).
+    Written,
+    /// The high watermark has passed the batch (acks=all).
+    Committed,
 }
 
-/// How a wait ended.
+/// How the wait for an offset ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reached {
-    /// The end is there.
-    End,
-    /// The partition is led elsewhere now, or went offline.
+pub(crate) enum WaitOutcome {
+    Reached,
+    /// The replica stopped leading before the offset was reached.
     LeadershipLost,
 }
 
+/// Waiters ordered by the offset that they wait for.
 #[derive(Default)]
-struct Ends {
-    number: u64,
-    waiting: BTreeMap<(Offset, u64), Reply<Reached>>,
+struct OffsetWaiters {
+    /// Distinguishes waiters for the same offset.
+    last_id: u64,
+    waiters: BTreeMap<(Offset, u64), Reply<WaitOutcome>>,
 }
 
-impl Ends {
-    fn wait(&mut self, end: Offset) -> Answer<Reached> {
-        let (reply, answer) = oneshot();
-        self.number += 1;
-        self.waiting.insert((end, self.number), reply);
-        answer
+impl OffsetWaiters {
+    fn add(&mut self, offset: Offset) -> Answer<WaitOutcome> {
+        let (sender, receiver) = oneshot();
+        self.last_id += 1;
+        self.waiters.insert((offset, self.last_id), sender);
+        receiver
     }
 
-    fn reached(&mut self, end: Offset) {
-        while let Some(entry) = self.waiting.first_entry() {
-            if entry.key().0 > end {
-                break;
-            }
-            let _ = entry.remove().send(Reached::End);
+    fn complete_up_to(&mut self, offset: Offset) {
+        while let Some(entry) = self.waiters.first_entry().filter(|entry| entry.key().0 <= offset) {
+            let _ = entry.remove().send(WaitOutcome::Reached);
         }
     }
 
-    fn fail(&mut self) {
-        while let Some((_, reply)) = self.waiting.pop_first() {
-            let _ = reply.send(Reached::LeadershipLost);
+    fn fail_all(&mut self) {
+        while let Some((_, sender)) = self.waiters.pop_first() {
+            let _ = sender.send(WaitOutcome::LeadershipLost);
         }
     }
 }
 
-/// The waiters of one partition.
+/// Waiting fetches by connection. A connection's next fetch replaces the entry of its previous one.
 #[derive(Default)]
-pub struct Waiters {
-    stored: Ends,
-    high_watermark: Ends,
-    /// By connection: a connection waits once, its next fetch replaces what an earlier one left.
-    readers: BTreeMap<u64, Signal>,
-    replicas: BTreeMap<u64, Signal>,
-}
+struct FetchWaiters(BTreeMap<u64, Signal>);
 
-impl Waiters {
-    /// Waits for an end. The answer is `None` if the partition went.
-    pub fn wait(&mut self, until: Until, end: Offset) -> Answer<Reached> {
-        match until {
-            Until::Stored => self.stored.wait(end),
-            Until::HighWatermark => self.high_watermark.wait(end),
+impl FetchWaiters {
+    /// At the limit no waiter is woken to make room, because the fetches of an idle partition would then keep waking
+    /// each other.
+    fn add(&mut self, waiter: Waiting) {
+        if self.0.len() < FETCH_WAITERS_MAX || self.0.contains_key(&waiter.session) {
+            self.0.insert(waiter.session, waiter.signal);
         }
     }
 
-    /// The stored end moved.
-    pub fn stored(&mut self, end: Offset) {
-        self.stored.reached(end);
+    fn wake_all(&mut self) {
+        std::mem::take(&mut self.0).values().for_each(Signal::raise);
+    }
+}
+
+/// The delayed operations of one partition.
+#[derive(Default)]
+pub(super) struct DelayedOperations {
+    written: OffsetWaiters,
+    committed: OffsetWaiters,
+    consumer_fetches: FetchWaiters,
+    replica_fetches: FetchWaiters,
+}
+
+impl DelayedOperations {
+    pub(super) fn watch_offset(&mut self, condition: AckCondition, offset: Offset) -> Answer<WaitOutcome> {
+        match condition {
+            AckCondition::Written => self.written.add(offset),
+            AckCondition::Committed => self.committed.add(offset),
+        }
     }
 
-    /// The high watermark moved.
-    pub fn high_watermark(&mut self, end: Offset) {
-        self.high_watermark.reached(end);
-        self.changed();
+    pub(super) fn add_consumer_fetch(&mut self, waiter: Waiting) {
+        self.consumer_fetches.add(waiter);
     }
 
-    /// Something that readers may want has changed. They read again and, if need be, wait again.
-    pub fn changed(&mut self) {
-        std::mem::take(&mut self.readers).values().for_each(Signal::raise);
-        self.replicas_changed();
+    pub(super) fn add_replica_fetch(&mut self, waiter: Waiting) {
+        self.replica_fetches.add(waiter);
     }
 
-    /// Something that followers may want has changed.
-    pub fn replicas_changed(&mut self) {
-        std::mem::take(&mut self.replicas).values().for_each(Signal::raise);
+    pub(super) fn on_written(&mut self, written_offset: Offset) {
+        self.written.complete_up_to(written_offset);
     }
 
-    /// A reader found too little and will wait. At the bound one more is not woken by changes: its own time ends its wait.
-    /// Nobody is woken to make room, else those that wait on an idle partition would wake each other for ever.
-    pub fn add_reader(&mut self, reader: Waiting) {
-        add(&mut self.readers, reader);
+    pub(super) fn on_high_watermark(&mut self, high_watermark: Offset) {
+        self.committed.complete_up_to(high_watermark);
+        self.wake_fetches();
     }
 
-    /// A follower's fetch is parked.
-    pub fn add_replica(&mut self, replica: Waiting) {
-        add(&mut self.replicas, replica);
-    }
-
-    /// Leadership went: nobody here can be answered.
-    pub fn leadership_lost(&mut self) {
+    /// Fails every waiting produce and wakes every fetch.
+    pub(super) fn on_leadership_lost(&mut self) {
         if !is_planted(Planted::OldWaiterAnswered) {
-            self.stored.fail();
-            self.high_watermark.fail();
+            self.written.fail_all();
+            self.committed.fail_all();
         }
-        self.changed();
+        self.wake_fetches();
     }
-}
 
-fn add(waiting: &mut BTreeMap<u64, Signal>, reader: Waiting) {
-    if waiting.len() < WAITERS_PER_PARTITION_MAX || waiting.contains_key(&reader.session) {
-        waiting.insert(reader.session, reader.signal);
+    /// Wakes consumer and replica fetches. Each reads again and registers again if it still has to wait.
+    pub(super) fn wake_fetches(&mut self) {
+        self.consumer_fetches.wake_all();
+        self.wake_replica_fetches();
+    }
+
+    pub(super) fn wake_replica_fetches(&mut self) {
+        self.replica_fetches.wake_all();
     }
 }
 
@@ -133,22 +136,22 @@ fn add(waiting: &mut BTreeMap<u64, Signal>, reader: Waiting) {
 mod tests {
     use super::*;
 
-    fn reader(session: usize) -> Waiting {
+    fn waiter(session: usize) -> Waiting {
         Waiting { session: session.try_into().unwrap(), signal: Signal::new() }
     }
 
     #[test]
-    fn readers_beyond_the_bound_wake_nobody_and_a_change_wakes_those_that_are_known() {
-        let mut waiters = Waiters::default();
-        let readers: Vec<Waiting> = (0..=WAITERS_PER_PARTITION_MAX).map(reader).collect();
-        for waiting in &readers {
-            waiters.add_reader(waiting.clone());
+    fn fetch_beyond_the_limit_evicts_nobody_and_is_not_woken() {
+        let mut delayed = DelayedOperations::default();
+        let waiters: Vec<Waiting> = (0..=FETCH_WAITERS_MAX).map(waiter).collect();
+        for waiter in &waiters {
+            delayed.add_consumer_fetch(waiter.clone());
         }
-        assert!(readers.iter().all(|waiting| !waiting.signal.is_raised()), "the partition is idle");
-        let again = reader(3);
-        waiters.add_reader(again.clone());
-        waiters.changed();
-        let woken = readers.iter().filter(|waiting| waiting.signal.is_raised()).count();
-        assert_eq!((woken, again.signal.is_raised()), (WAITERS_PER_PARTITION_MAX - 1, true));
+        assert!(waiters.iter().all(|waiter| !waiter.signal.is_raised()), "the partition is idle");
+        let replacement = waiter(3);
+        delayed.add_consumer_fetch(replacement.clone());
+        delayed.wake_fetches();
+        let woken = waiters.iter().filter(|waiter| waiter.signal.is_raised()).count();
+        assert_eq!((woken, replacement.signal.is_raised()), (FETCH_WAITERS_MAX - 1, true));
     }
 }

@@ -1,498 +1,415 @@
-//! What a follower does: takes what comes from its leader or from the bucket, in order, and truncates where it must.
+//! The follower role: append, in offset order, the records that arrive from the leader or from the remote WAL.
 //!
-//! Path: fetcher (rows) and combiner (slices) → `replicated` → the log → `after_stored` → `report` → the next fetch.
+//! The replica fetcher and the downloader deliver results to [`Partition::on_fetch_result`]. After each completed
+//! write, the follower sends its new fetch offset to the fetcher (R1).
 //!
-//! Invariant: only bytes asked for in this generation are taken (R7); a gap is never appended over, except by record
-//! bytes of a leader, where compaction took the offsets (R9).
+//! A follower accepts only results that were requested in its current generation (R7). It never appends after a gap,
+//! except for records that come directly from the leader, whose log may be compacted (R9).
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Class, sleep, spawn};
-use sakia_log::{Continuation, LogError};
-use sakia_protocol::batch::{BatchHeader, StoredBatch, check_replicated};
+use sakia_log::{Continuation, Log, LogError};
+use sakia_metadata::image::PartitionImage;
+use sakia_protocol::batch::{BatchHeader, ScanEnd, StoredBatch, check_replicated, headers};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::ObjectReference;
 use sakia_remote::object::SliceHeader;
-use sakia_replication::follower::{BatchSpan, first_needed};
+use sakia_replication::copies::OwnCopy;
+use sakia_replication::follower::{BatchSpan, Following, Misfit, first_needed};
 use sakia_replication::limits::WAITING_SLICES_MAX;
 use sakia_replication::truncation::{EpochEnd, truncate_to};
-use sakia_replication::{FetchedSlice, GetFailure, IndexedSlice, Offer};
-use tracing::{debug, error, info, warn};
+use sakia_replication::{FetchedSlice, FollowerState, GetFailure, IndexedSlice, Offer};
+use tracing::{debug, info, warn};
 
-use super::{Partition, Role};
-use crate::partition::messages::{FetcherMessage, Followed, Replicated, ReplicatedBytes};
-use crate::partition::remote_reader::RemoteAuxState;
-use crate::replica_manager::ReplicaManager;
+use super::messages::{FetcherMessage, Followed, Replicated, ReplicatedBytes};
+use super::role::Role;
+use super::{Partition, Truncation};
 
-/// How often a replica whose log is to be replaced looks whether it may be elected.
-const REPLACE_LOOK: Duration = Duration::from_millis(200);
+/// The state of a follower in one leader epoch.
+pub(super) struct Follower {
+    pub(super) state: FollowerState,
+    /// Downloaded slices that enter the WAL index once the log contains them (R8). At most [`WAITING_SLICES_MAX`].
+    unindexed: Vec<IndexedSlice>,
+    /// A slice that did not fit in the log's tail memory. The append is retried after the next write.
+    stalled: Option<(FetchedSlice, Source)>,
+    /// Used only on a read replica.
+    pub(super) read_replica: OwnCopy,
+}
 
-/// Between two lines about a replica that waits for that.
-const REPLACE_REMINDER: Duration = Duration::from_mins(1);
-
-/// Where record bytes came from.
+/// Where replicated records came from.
 #[derive(Clone, Copy)]
-pub(crate) enum Origin {
+pub(super) enum Source {
     Leader,
-    Bucket,
+    RemoteWal,
 }
 
-/// A slice of which not all found room in memory.
-pub(crate) struct Stalled {
-    slice: FetchedSlice,
-    origin: Origin,
+/// The leader's local log starts after the end of this follower's log, so the follower must reset its log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BehindLeaderLog {
+    pub(crate) leader_log_start_offset: Offset,
+    pub(crate) leader_local_log_start_offset: Offset,
 }
 
-/// What became of a slice that continues the log.
-enum Stored {
-    /// The log holds all of it.
-    Whole,
-    /// Memory ran out: the rest goes on when something was written.
-    NoRoom,
-    /// It does not fit, and is asked for again.
-    GivenUp,
+/// The reason why replicated records cannot be appended.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReplicationError {
+    #[error("invalid record batch: {0}")]
+    InvalidBatch(ScanEnd),
+    #[error("record batch has no leader epoch")]
+    MissingEpoch,
+    #[error(transparent)]
+    Mismatch(#[from] Misfit),
+    #[error("batch at offset {offset} has leader epoch {received}, but the local log has {local}")]
+    EpochConflict { offset: Offset, local: LeaderEpoch, received: LeaderEpoch },
+    #[error(transparent)]
+    Log(#[from] LogError),
 }
 
 impl Partition {
-    /// Takes what came for this partition, if it was asked for in this generation.
-    pub(crate) fn replicated(self: &Rc<Self>, shard: &Rc<ReplicaManager>, row: Replicated) {
-        let (leader, current) = match &*self.role.borrow() {
-            Role::Follower(follower) => (follower.leader(), follower.generation()),
-            Role::Idle | Role::Leader(_) => return,
-        };
-        // While the log is cut its generation is ahead of the follower's: nothing of either is taken.
-        let is_current = row.generation == current && current == self.generation.get();
-        if !is_current && !is_planted(Planted::OldResultApplied) {
+    /// Starts following `leader`. Does nothing if this replica already follows it in the record's leader epoch.
+    ///
+    /// No recovery or truncation may be in progress.
+    pub(crate) fn become_follower(&self, record: &PartitionImage, leader: BrokerId) {
+        let leader_epoch = record.leader_epoch;
+        if self.follower().is_some_and(|old| old.state.leader_epoch() == leader_epoch && old.state.leader() == leader) {
             return;
         }
-        match row.what {
-            ReplicatedBytes::News { high_watermark, log_start } => self.take_news(shard, high_watermark, log_start),
-            ReplicatedBytes::Records(records) => self.take_records(shard, leader, records),
-            ReplicatedBytes::Slice { object, header, bytes } => self.take_slice(shard, leader, object, header, bytes),
-            ReplicatedBytes::Diverging { epoch, end } => self.truncate_to(shard, leader, EpochEnd { epoch, end }),
-            ReplicatedBytes::OutOfRange { log_start, leader_start, leader_end } => {
-                self.begin_anew(shard, leader, (log_start, leader_start), leader_end);
-            }
-            ReplicatedBytes::ObjectFailed { object, failure } => self.object_failed(shard, leader, object, failure),
-            ReplicatedBytes::Silence => self.leader_is_silent(shard),
-        }
+        self.step_down();
+        let state = FollowerState::new(Following {
+            leader,
+            leader_epoch,
+            generation: self.begin_generation(),
+            appended: self.log.appended(),
+            stored: self.log.stored(),
+            high_watermark: self.high_watermark.get(),
+        });
+        self.high_watermark.set(state.high_watermark());
+        info!(
+            topic = %self.topic,
+            partition = %self.key.partition,
+            %leader,
+            %leader_epoch,
+            log_end_offset = %self.log.appended(),
+            high_watermark = %state.high_watermark(),
+            "became follower"
+        );
+        self.role.borrow_mut().enter(Role::Follower(Box::new(Follower::new(state))));
+        self.update_fetcher();
     }
 
-    /// The leader's high watermark and log start.
-    fn take_news(self: &Rc<Self>, shard: &Rc<ReplicaManager>, high_watermark: Offset, log_start: Offset) {
-        let (moved, serves_more) = match &mut *self.role.borrow_mut() {
-            Role::Follower(follower) => {
-                let before = follower.served_below();
-                let moved = follower.on_leader(high_watermark, log_start);
-                (moved, follower.served_below() > before)
+    /// Applies a result from the replica fetcher or the downloader, unless it is stale.
+    ///
+    /// If this returns a value, the caller decides where the log restarts and calls [`Self::truncate_as_follower`].
+    #[must_use]
+    pub(crate) fn on_fetch_result(self: &Rc<Self>, result: Replicated) -> Option<BehindLeaderLog> {
+        let mut follower = self.follower_mut()?;
+        let is_current = result.generation == follower.state.generation() && follower.is_current(self);
+        if !is_current && !is_planted(Planted::OldResultApplied) {
+            return None;
+        }
+        let truncation = match result.what {
+            ReplicatedBytes::News { high_watermark, log_start } => {
+                follower.on_leader_offsets(self, high_watermark, log_start);
+                drop(follower);
+                self.maybe_follow_leader_log_start();
+                return None;
             }
-            Role::Idle | Role::Leader(_) => return,
+            ReplicatedBytes::Records(records) => follower.on_records(self, records),
+            ReplicatedBytes::Slice { object, header, bytes } => follower.on_slice(self, object, &header, bytes),
+            ReplicatedBytes::Diverging { epoch, end } => follower.on_diverging_epoch(self, EpochEnd { epoch, end }),
+            ReplicatedBytes::OutOfRange { log_start, leader_start, .. } if leader_start > self.log.appended() => {
+                return Some(BehindLeaderLog {
+                    leader_log_start_offset: log_start,
+                    leader_local_log_start_offset: leader_start,
+                });
+            }
+            // After an unclean election, the leader's log may even end below the start of this one.
+            ReplicatedBytes::OutOfRange { leader_end, .. } if leader_end < self.log.appended() => {
+                Some(Truncation::To(leader_end))
+            }
+            ReplicatedBytes::OutOfRange { .. } => {
+                follower.update_fetcher(self);
+                None
+            }
+            ReplicatedBytes::ObjectFailed { object, failure } => {
+                follower.on_download_failed(self, object, failure);
+                None
+            }
+            ReplicatedBytes::Silence => {
+                follower.on_leader_unavailable(self);
+                None
+            }
         };
-        self.committed(moved);
-        if serves_more {
-            self.waiters.borrow_mut().changed();
-        }
-        self.follow_start(shard);
+        drop(follower);
+        self.truncate_as_follower(truncation?);
+        None
     }
 
-    /// Record bytes of the leader's reply.
-    fn take_records(self: &Rc<Self>, shard: &Rc<ReplicaManager>, leader: BrokerId, records: Bytes) {
+    /// Sends the fetch offset to the replica fetcher if this replica is a follower.
+    pub(crate) fn update_fetcher(&self) {
+        if let Some(follower) = self.follower() {
+            follower.update_fetcher(self);
+        }
+    }
+}
+
+impl Follower {
+    pub(super) fn new(state: FollowerState) -> Self {
+        Self { state, unindexed: Vec::new(), stalled: None, read_replica: OwnCopy::default() }
+    }
+
+    /// Returns `false` from the start of a truncation until it has succeeded.
+    fn is_current(&self, partition: &Partition) -> bool {
+        self.state.generation() == partition.generation.get()
+    }
+
+    /// Drops everything that was received but not appended, and returns the slices that were not indexed.
+    pub(super) fn discard_pending(&mut self) -> Vec<IndexedSlice> {
+        self.stalled = None;
+        std::mem::take(&mut self.unindexed)
+    }
+
+    pub(super) fn on_written(&mut self, partition: &Partition, written_offset: Offset) {
+        let written_offset = written_offset.min(self.state.appended());
+        partition.advance_high_watermark(self.state.on_stored(written_offset));
+        self.retry_stalled_append(partition);
+    }
+
+    fn on_leader_offsets(&mut self, partition: &Partition, high_watermark: Offset, log_start_offset: Offset) {
+        let readable_end = self.state.served_below();
+        partition.advance_high_watermark(self.state.on_leader(high_watermark, log_start_offset));
+        if self.state.served_below() > readable_end {
+            partition.wake_fetches();
+        }
+    }
+
+    /// Handles records from a fetch response (direct replication).
+    fn on_records(&mut self, partition: &Partition, records: Bytes) -> Option<Truncation> {
+        let batches = match validate(&records) {
+            Ok(batches) => batches,
+            Err(error) => {
+                let (topic, index) = (&partition.topic, partition.key.partition);
+                warn!(%topic, partition = %index, %error, "received invalid records from the leader; fetching again");
+                self.restart_fetch_session(partition);
+                return None;
+            }
+        };
+        let (first, last) = batches.first().zip(batches.last())?;
         let len = u64::try_from(records.len()).unwrap_or(u64::MAX);
-        let spans = match spans(&records) {
-            Ok(spans) => spans,
-            Err(why) => {
-                warn!(topic = %self.topic, partition = %self.key.partition, "record bytes from the leader are bad: {why}");
-                self.ask_anew(shard, leader);
-                return;
-            }
-        };
-        let (Some(first), Some(last)) = (spans.first(), spans.last()) else { return };
-        self.counters.replication_bytes_in.add(len);
-        if let Some(start) = self.begins_copy_at(shard, len, last.next) {
-            return self.cut(shard, leader, Cut::Anew(start));
+        partition.metrics.replication_bytes_in.add(len);
+        if let Some(offset) = self.maybe_skip_ahead(partition, len, last.next) {
+            return Some(Truncation::FullyAndStartAt(offset));
         }
         let slice = FetchedSlice {
-            generation: self.generation.get(),
+            generation: partition.generation.get(),
             slice_epoch: None,
-            // Record bytes may begin above the end where compaction took the offsets between.
-            base: first.base.min(self.log.appended()),
+            // The records start above the log end offset if compaction removed the offsets in between.
+            base: first.base.min(partition.log.appended()),
             next: last.next,
             bytes: records,
         };
-        self.offer(shard, leader, slice, Origin::Leader);
+        self.offer(partition, slice, Source::Leader)
     }
 
-    fn take_slice(
-        self: &Rc<Self>,
-        shard: &Rc<ReplicaManager>,
-        leader: BrokerId,
+    /// Handles a slice of a WAL object. The downloader has already validated it.
+    fn on_slice(
+        &mut self,
+        partition: &Partition,
         object: ObjectReference,
-        header: SliceHeader,
+        header: &SliceHeader,
         bytes: Bytes,
-    ) {
-        let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
-        self.counters.wal_bytes_in.add(len);
+    ) -> Option<Truncation> {
+        partition.metrics.wal_bytes_in.add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
+        if self.unindexed.len() >= WAITING_SLICES_MAX {
+            self.unindexed.remove(0);
+        }
+        self.unindexed.push(IndexedSlice::new(object, header));
         let slice = FetchedSlice {
-            generation: self.generation.get(),
+            generation: partition.generation.get(),
             slice_epoch: Some(header.leader_epoch),
             base: header.base,
             next: header.next,
             bytes,
         };
-        self.remember_reference(object, &header);
-        self.offer(shard, leader, slice, Origin::Bucket);
-        self.index_references(shard);
+        let truncation = self.offer(partition, slice, Source::RemoteWal);
+        if truncation.is_none() {
+            self.index_appended_slices(partition);
+        }
+        truncation
     }
 
-    fn offer(self: &Rc<Self>, shard: &Rc<ReplicaManager>, leader: BrokerId, slice: FetchedSlice, origin: Origin) {
-        if let Some(base) = self.begins_within(&slice.bytes) {
-            return self.cut(shard, leader, Cut::Anew(base));
-        }
-        let offered = match &mut *self.role.borrow_mut() {
-            Role::Follower(follower) => follower.offer(slice),
-            Role::Idle | Role::Leader(_) => return,
+    fn on_diverging_epoch(&self, partition: &Partition, diverging: EpochEnd) -> Option<Truncation> {
+        let log_end_offset = partition.log.appended();
+        let Some(offset) = partition.log.with_epochs(|epochs| truncate_to(epochs, log_end_offset, diverging)) else {
+            self.update_fetcher(partition);
+            return None;
         };
-        match offered {
-            Offer::Append(slice) => self.append_all(shard, leader, Stalled { slice, origin }),
+        let (topic, partition) = (&partition.topic, partition.key.partition);
+        info!(%topic, %partition, %log_end_offset, %offset, "truncating log where it diverges from the leader");
+        Some(Truncation::To(offset))
+    }
+
+    /// Falls back to direct replication because a WAL object cannot be read (R12).
+    fn on_download_failed(&mut self, partition: &Partition, object: ObjectReference, failure: GetFailure) {
+        let (topic, index) = (&partition.topic, partition.key.partition);
+        debug!(%topic, partition = %index, ?object, ?failure, "requesting direct replication from the leader");
+        partition.context.metrics.fallbacks.with(&["object_unreadable"]).increment();
+        self.state.ask_bytes();
+        self.update_fetcher(partition);
+    }
+
+    /// Appends a slice if it continues the log, and buffers it otherwise.
+    fn offer(&mut self, partition: &Partition, slice: FetchedSlice, source: Source) -> Option<Truncation> {
+        if let Some(base_offset) = straddling_batch_offset(&partition.log, &slice.bytes) {
+            return Some(Truncation::FullyAndStartAt(base_offset));
+        }
+        match self.state.offer(slice) {
+            Offer::Append(slice) => self.append_in_order(partition, slice, source),
             Offer::Waits | Offer::Dropped(_) => {}
-            Offer::NoRoom => shard.outbox.tell_fetcher(leader, FetcherMessage::NewSession),
+            Offer::NoRoom => partition.context.fetcher_updates.push(self.state.leader(), FetcherMessage::NewSession),
         }
+        None
     }
 
-    /// Where an empty log has to begin instead: after records were deleted its leader's starts within a batch, and this one with it.
-    fn begins_within(&self, bytes: &Bytes) -> Option<Offset> {
-        let end = self.log.appended();
-        let mut batches = sakia_protocol::batch::headers(bytes).map(|batch| batch.header);
-        let around = |batch: &BatchHeader| batch.base_offset < end && end < batch.next_offset();
-        self.log.is_empty().then(|| batches.find(around)).flatten().map(|batch| batch.base_offset)
-    }
-
-    /// Appends a slice, and what waited for it.
-    fn append_all(&self, shard: &Rc<ReplicaManager>, leader: BrokerId, first: Stalled) {
-        let mut next = Some(first);
-        while let Some(Stalled { slice, origin }) = next {
-            match self.append(shard, leader, &slice, origin) {
-                Stored::Whole => {}
-                Stored::NoRoom if shard.free_tails() => {
-                    next = Some(Stalled { slice, origin });
-                    continue;
-                }
-                Stored::NoRoom => {
-                    self.stalled.replace(Some(Stalled { slice, origin }));
-                    return;
-                }
-                Stored::GivenUp => return,
-            }
-            let ready = match &mut *self.role.borrow_mut() {
-                Role::Follower(follower) => follower.take_ready(),
-                Role::Idle | Role::Leader(_) => None,
-            };
-            next = ready.map(|slice| Stalled { slice, origin: Origin::Bucket });
-        }
-    }
-
-    /// Goes on with what found no room in memory.
-    pub(crate) fn append_stalled(&self, shard: &Rc<ReplicaManager>) {
-        let leader = match &*self.role.borrow() {
-            Role::Follower(follower) => follower.leader(),
-            Role::Idle | Role::Leader(_) => return,
-        };
-        let stalled = self.stalled.take();
-        if let Some(stalled) = stalled.filter(|stalled| stalled.slice.generation == self.generation.get()) {
-            self.append_all(shard, leader, stalled);
-            self.index_references(shard);
-        }
-    }
-
-    /// Appends what of a slice is not held yet.
-    fn append(&self, shard: &Rc<ReplicaManager>, leader: BrokerId, slice: &FetchedSlice, origin: Origin) -> Stored {
-        let end = self.log.appended();
-        let (epoch, continuation) = match origin {
-            Origin::Bucket => (slice.slice_epoch, Continuation::Exact),
-            Origin::Leader => (None, Continuation::OverGaps),
-        };
-        let result = self.needed(&slice.bytes, end, epoch, origin).and_then(|bytes| {
-            if bytes.is_empty() {
-                return Ok(end);
-            }
-            match self.log.append_as_follower(&bytes, continuation) {
-                Err(LogError::Busy(_)) => Ok(end),
-                appended => appended.map_err(|error| error.to_string()),
-            }
-        });
-        match result {
-            Ok(appended) => {
-                if let Role::Follower(follower) = &mut *self.role.borrow_mut() {
-                    follower.on_appended(appended);
-                }
-                if appended >= slice.next { Stored::Whole } else { Stored::NoRoom }
-            }
-            Err(why) => {
-                warn!(topic = %self.topic, partition = %self.key.partition, %end, "bytes do not fit, asking again: {why}");
-                if let Role::Follower(follower) = &mut *self.role.borrow_mut() {
-                    follower.ask_bytes();
-                }
-                self.ask_anew(shard, leader);
-                Stored::GivenUp
-            }
-        }
-    }
-
-    /// The batches of a slice from the end of the log on. Those before it are skipped only if the log holds them at the same
-    /// epoch: one offset has one value in one epoch. Slices of the bucket were checked when they were read.
-    pub(crate) fn needed(
-        &self,
-        bytes: &Bytes,
-        end: Offset,
-        epoch: Option<LeaderEpoch>,
-        origin: Origin,
-    ) -> Result<Bytes, String> {
-        let mut batches = Vec::new();
-        for batch in sakia_protocol::batch::headers(bytes) {
-            batches.push((batch.position, span(&batch)?));
-        }
-        let held = match origin {
-            Origin::Bucket => {
-                first_needed(batches.iter().map(|(_, span)| *span), end, epoch).map_err(|misfit| misfit.to_string())?
-            }
-            Origin::Leader => batches.iter().take_while(|(_, span)| span.next <= end).count(),
-        };
-        for (_, span) in &batches[..held] {
-            let known = span.next.previous().and_then(|last| self.log.epoch_at(last));
-            if known.is_some_and(|known| known != span.leader_epoch) {
-                return Err(format!("{} is held at epoch {known:?}, not {}", span.base, span.leader_epoch));
-            }
-        }
-        Ok(batches.get(held).map_or_else(Bytes::new, |(position, _)| bytes.slice(*position..)))
-    }
-
-    /// What was handed out in this session is void: a new session gives it again from the stored end.
-    fn ask_anew(&self, shard: &ReplicaManager, leader: BrokerId) {
-        self.report(shard, leader);
-        shard.outbox.tell_fetcher(leader, FetcherMessage::NewSession);
-    }
-
-    /// R12: the object cannot be read, the leader must send bytes.
-    fn object_failed(&self, shard: &ReplicaManager, leader: BrokerId, object: ObjectReference, failure: GetFailure) {
-        debug!(topic = %self.topic, partition = %self.key.partition, ?object, ?failure, "asking the leader for bytes");
-        shard.counters.fallbacks.with(&["object_unreadable"]).increment();
-        if let Role::Follower(follower) = &mut *self.role.borrow_mut() {
-            follower.ask_bytes();
-        }
-        self.report(shard, leader);
-    }
-
-    /// Tells the fetcher where this replica stands: what its next fetch says.
-    pub(crate) fn report(&self, shard: &ReplicaManager, leader: BrokerId) {
-        let Role::Follower(follower) = &*self.role.borrow() else { return };
-        if follower.generation() != self.generation.get() || !follower.may_ask() {
-            // The log is being cut, or has an unwritten tail of an earlier leadership: what is true afterwards is told then.
-            return;
-        }
-        let stored = if is_planted(Planted::MemoryEndReported) { follower.appended() } else { follower.stored() };
-        let followed = Followed {
-            key: self.key,
-            shard: shard.id,
-            generation: follower.generation(),
-            leader_epoch: follower.leader_epoch(),
-            stored,
-            last_epoch: stored.previous().and_then(|last| self.log.epoch_at(last)),
-            log_start: self.told_start(),
-            bytes_until: follower.bytes_until(),
-            grows: stored < follower.appended(),
-        };
-        shard.outbox.tell_fetcher(leader, FetcherMessage::Follow(followed));
-    }
-
-    /// The leader's log parts from this one: cut back, in a new generation, and ask again.
-    fn truncate_to(self: &Rc<Self>, shard: &Rc<ReplicaManager>, leader: BrokerId, parting: EpochEnd) {
-        let end = self.log.appended();
-        let Some(target) = self.log.with_epochs(|epochs| truncate_to(epochs, end, parting)) else {
-            self.report(shard, leader);
-            return;
-        };
-        info!(topic = %self.topic, partition = %self.key.partition, from = %end, to = %target, "truncating to the leader's log");
-        self.cut(shard, leader, Cut::To(target));
-    }
-
-    /// The leader's log and this one do not meet: begin at the leader's start, or cut what it does not have.
-    fn begin_anew(
-        self: &Rc<Self>,
-        shard: &Rc<ReplicaManager>,
-        leader: BrokerId,
-        (log_start, start): (Offset, Offset),
-        end: Offset,
-    ) {
-        if start > self.log.appended() {
-            let beginning = self.begin_behind_tier(log_start, start);
-            if !matches!(beginning, RemoteAuxState::NotTiered) {
-                self.counters.tier_beginnings.increment();
-            }
-            match beginning {
-                RemoteAuxState::NotTiered => self.cut(shard, leader, Cut::Anew(start)),
-                // It is asked for again with the next fetch that is refused.
-                RemoteAuxState::Pending => self.report(shard, leader),
-                RemoteAuxState::Ready(anew) => {
-                    if anew.producers.is_none() {
-                        self.counters.tier_beginning_errors.increment();
-                    }
-                    let at = anew.at;
-                    self.beginning.replace(Some(anew));
-                    self.cut(shard, leader, Cut::Anew(at));
-                }
-            }
-        } else if end < self.log.appended() {
-            // Below the own start as well: the leader lost more than this replica kept, by an unclean election.
-            self.cut(shard, leader, Cut::To(end));
-        } else {
-            self.report(shard, leader);
-        }
-    }
-
-    /// Cuts the log. Until it is done nothing is taken: the fetcher has let the partition go.
-    fn cut(self: &Rc<Self>, shard: &Rc<ReplicaManager>, leader: BrokerId, cut: Cut) {
-        let old = self.generation.get();
-        let generation = self.begin_generation(shard);
-        shard.outbox.tell_fetcher(leader, FetcherMessage::Unfollow { key: self.key, generation: old });
-        self.is_cutting.set(true);
-        let (partition, shard) = (self.clone(), shard.clone());
-        spawn(Class::Foreground, async move {
-            let outcome = partition.cut_log(&shard, cut).await;
-            if outcome.is_ok() {
-                partition.after_cut(&shard, cut, generation);
-            }
-            partition.is_cutting.set(false);
-            partition.cut_over.wake();
-            match outcome {
-                Ok(()) => {}
-                Err(error @ (LogError::Closed | LogError::Offline(_))) => shard.folder_failed(partition.key, &error),
-                Err(error) => partition.replace_log(&shard, leader, generation, &error).await,
-            }
-        })
-        .detach();
-    }
-
-    /// The log cannot be cut, because what lies below the cut cannot be read: nothing was cut, and nothing that the leader
-    /// sends may go behind the parting. The replica begins anew, empty, and gets everything from its leader again: but only once
-    /// it may not be elected, since an empty log must not lead while it counts as one that holds what was acknowledged. The
-    /// leader takes it out of the ISR when it has not fetched for `replica.lag.time.max.ms`. Ends with the generation: the next
-    /// role meets the same damage and says so.
-    async fn replace_log(
-        self: &Rc<Self>,
-        shard: &Rc<ReplicaManager>,
-        leader: BrokerId,
-        generation: u64,
-        damage: &LogError,
-    ) {
-        let (topic, partition) = (&self.topic, self.key.partition);
-        error!(%topic, %partition, "the log cannot be cut to the leader's; it is replaced when this replica is out of sync: {damage}");
-        let mut waited = Duration::ZERO;
+    /// Appends a slice, followed by the buffered slices that continue it.
+    fn append_in_order(&mut self, partition: &Partition, mut slice: FetchedSlice, mut source: Source) {
         loop {
-            if generation != self.generation.get() || shard.stopping.get() {
+            let log_end_offset = match append(&partition.log, &slice, source) {
+                Ok(log_end_offset) => log_end_offset,
+                Err(error) => return self.on_append_failed(partition, &error),
+            };
+            self.state.on_appended(log_end_offset);
+            if log_end_offset >= slice.next {
+                let Some(next) = self.state.take_ready() else { return };
+                (slice, source) = (next, Source::RemoteWal);
+            } else if !partition.context.tail_memory.reclaim() {
+                self.stalled = Some((slice, source));
                 return;
             }
-            if !shard.may_be_elected(&self.key) {
-                break;
-            }
-            if waited >= REPLACE_REMINDER {
-                waited = Duration::ZERO;
-                warn!(%topic, %partition, "a damaged replica still counts as eligible to lead, so it is not replaced: {damage}");
-            }
-            sleep(REPLACE_LOOK).await;
-            waited += REPLACE_LOOK;
         }
-        info!(%topic, %partition, "the damaged log is given up, everything comes from the leader again");
-        self.cut(shard, leader, Cut::Anew(self.log.start()));
     }
 
-    /// Cuts the log while there is no role: a leader has not begun yet.
-    pub(crate) async fn cut_to_runs(&self, shard: &Rc<ReplicaManager>, cut: Cut) -> Result<(), LogError> {
-        self.is_cutting.set(true);
-        let outcome = self.cut_log(shard, cut).await;
-        if outcome.is_ok() {
-            self.after_cut(shard, cut, self.generation.get());
-        }
-        self.is_cutting.set(false);
-        self.cut_over.wake();
-        outcome
+    fn on_append_failed(&mut self, partition: &Partition, error: &ReplicationError) {
+        warn!(
+            topic = %partition.topic,
+            partition = %partition.key.partition,
+            log_end_offset = %partition.log.appended(),
+            %error,
+            "failed to append replicated records; fetching them from the leader again"
+        );
+        self.state.ask_bytes();
+        self.restart_fetch_session(partition);
     }
 
-    async fn cut_log(&self, shard: &Rc<ReplicaManager>, cut: Cut) -> Result<(), LogError> {
-        match cut {
-            Cut::To(target) => self.log.truncate(target).await?,
-            Cut::Anew(start) => match self.beginning.take().filter(|anew| anew.at == start) {
-                Some(anew) => self.log.restart(*anew).await?,
-                None => self.log.restart_empty(start).await?,
-            },
+    /// Retries an append that ran out of tail memory.
+    pub(super) fn retry_stalled_append(&mut self, partition: &Partition) {
+        let stalled = self.stalled.take().filter(|(slice, _)| slice.generation == partition.generation.get());
+        if let Some((slice, source)) = stalled {
+            self.append_in_order(partition, slice, source);
+            self.index_appended_slices(partition);
         }
-        // Also if the role is another one by now: the next begins with this mark.
-        self.high_watermark.set(self.high_watermark.get().min(self.log.appended()).max(self.log.start()));
-        // It and the recovery point were lowered with the log: they are on disk before anything is appended above the cut, since the next
-        // start holds the log to them. Where the process ends instead, nothing is.
-        if shard.write_checkpoint().await { Ok(()) } else { Err(LogError::Closed) }
     }
 
-    fn after_cut(&self, shard: &Rc<ReplicaManager>, cut: Cut, generation: u64) {
-        let end = self.log.appended();
-        if !is_planted(Planted::IndexNotCut) {
-            let gone = shard.index.borrow_mut().cut_end(self.key, end);
-            shard.wal_hooks.slices_discarded(gone);
+    fn index_appended_slices(&mut self, partition: &Partition) {
+        let log_end_offset = partition.log.appended();
+        for slice in self.unindexed.extract_if(.., |slice| slice.next <= log_end_offset) {
+            partition.index_slice(partition.generation.get(), slice);
         }
-        if generation != self.generation.get() {
+    }
+
+    /// Makes the leader resend everything after the written offset. Within a session, it sends each record only once.
+    fn restart_fetch_session(&self, partition: &Partition) {
+        self.update_fetcher(partition);
+        partition.context.fetcher_updates.push(self.state.leader(), FetcherMessage::NewSession);
+    }
+
+    /// Sends the replica fetcher the state to use in its next fetch request.
+    pub(super) fn update_fetcher(&self, partition: &Partition) {
+        let state = &self.state;
+        if !self.is_current(partition) || !state.may_ask() {
+            // A truncation, or a write of records from an earlier leader, is in progress. It sends the update when done.
             return;
         }
-        let (leader, moved) = match &mut *self.role.borrow_mut() {
-            Role::Follower(follower) => {
-                let moved = match cut {
-                    Cut::To(_) => {
-                        follower.on_truncated(end, generation);
-                        None
-                    }
-                    Cut::Anew(start) => follower.on_restarted(start, generation),
-                };
-                (follower.leader(), moved)
-            }
-            Role::Idle | Role::Leader(_) => return,
+        let fetch_offset = if is_planted(Planted::MemoryEndReported) { state.appended() } else { state.stored() };
+        let fetch_state = Followed {
+            key: partition.key,
+            shard: partition.context.shard_id,
+            generation: state.generation(),
+            leader_epoch: state.leader_epoch(),
+            stored: fetch_offset,
+            last_epoch: fetch_offset.previous().and_then(|last| partition.log.epoch_at(last)),
+            log_start: partition.durable_log_start_offset(),
+            bytes_until: state.bytes_until(),
+            grows: fetch_offset < state.appended(),
         };
-        self.committed(moved);
-        self.report(shard, leader);
+        partition.context.fetcher_updates.push(state.leader(), FetcherMessage::Follow(fetch_state));
     }
+}
 
-    /// A slice that was read may be handed on once the log holds it (R8).
-    fn remember_reference(&self, object: ObjectReference, header: &SliceHeader) {
-        let mut unindexed = self.unindexed.borrow_mut();
-        if unindexed.len() >= WAITING_SLICES_MAX {
-            unindexed.remove(0);
+/// Appends as much of a slice as is missing and fits in memory, and returns the new log end offset.
+fn append(log: &Log, slice: &FetchedSlice, source: Source) -> Result<Offset, ReplicationError> {
+    let log_end_offset = log.appended();
+    let missing = missing_batches(log, &slice.bytes, slice.slice_epoch, source)?;
+    if missing.is_empty() {
+        return Ok(log_end_offset);
+    }
+    let gap_policy = match source {
+        Source::Leader => Continuation::OverGaps,
+        Source::RemoteWal => Continuation::Exact,
+    };
+    match log.append_as_follower(&missing, gap_policy) {
+        Err(LogError::Busy(_)) => Ok(log_end_offset),
+        result => Ok(result?),
+    }
+}
+
+/// Returns the batches of `records` that the log does not contain yet.
+///
+/// A batch is skipped only if the log has it in the same leader epoch, because an offset and an epoch identify a record.
+pub(super) fn missing_batches(
+    log: &Log,
+    records: &Bytes,
+    slice_epoch: Option<LeaderEpoch>,
+    source: Source,
+) -> Result<Bytes, ReplicationError> {
+    let log_end_offset = log.appended();
+    let mut batches = Vec::new();
+    for batch in headers(records) {
+        batches.push((batch.position, span(&batch)?));
+    }
+    let present = match source {
+        Source::RemoteWal => first_needed(batches.iter().map(|(_, span)| *span), log_end_offset, slice_epoch)?,
+        Source::Leader => batches.iter().take_while(|(_, span)| span.next <= log_end_offset).count(),
+    };
+    for (_, span) in &batches[..present] {
+        let local = span.next.previous().and_then(|last| log.epoch_at(last));
+        if let Some(local) = local.filter(|local| *local != span.leader_epoch) {
+            return Err(ReplicationError::EpochConflict { offset: span.base, local, received: span.leader_epoch });
         }
-        unindexed.push(IndexedSlice::new(object, header));
     }
+    Ok(batches.get(present).map_or_else(Bytes::new, |(position, _)| records.slice(*position..)))
+}
 
-    fn index_references(&self, shard: &ReplicaManager) {
-        let end = self.log.appended();
-        let slices = self.unindexed.take();
-        let (held, waiting): (Vec<_>, Vec<_>) = slices.into_iter().partition(|slice| slice.next <= end);
-        for slice in held {
-            self.index_slice(shard, self.generation.get(), slice);
-        }
-        self.unindexed.replace(waiting);
+/// Returns the base offset of the batch that straddles the end of an empty log.
+///
+/// After DeleteRecords, the leader's log may start inside a batch. The follower must then restart at that batch.
+fn straddling_batch_offset(log: &Log, records: &Bytes) -> Option<Offset> {
+    if !log.is_empty() {
+        return None;
     }
+    let log_end_offset = log.appended();
+    let straddles = |batch: &BatchHeader| batch.base_offset < log_end_offset && log_end_offset < batch.next_offset();
+    headers(records).map(|batch| batch.header).find(straddles).map(|batch| batch.base_offset)
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Cut {
-    To(Offset),
-    Anew(Offset),
+/// Verifies the framing and checksums of `records` and returns the offsets and epoch of each batch.
+fn validate(records: &Bytes) -> Result<Vec<BatchSpan>, ReplicationError> {
+    check_replicated(records).map(|batch| span(&batch.map_err(ReplicationError::InvalidBatch)?)).collect()
 }
 
-/// Offsets and epochs of checked batches.
-fn spans(bytes: &Bytes) -> Result<Vec<BatchSpan>, String> {
-    check_replicated(bytes).map(|batch| batch.map_err(|end| end.to_string()).and_then(|batch| span(&batch))).collect()
-}
-
-fn span(batch: &StoredBatch<'_>) -> Result<BatchSpan, String> {
-    let leader_epoch: LeaderEpoch = batch.header.leader_epoch.ok_or_else(|| "a batch without epoch".to_owned())?;
+fn span(batch: &StoredBatch<'_>) -> Result<BatchSpan, ReplicationError> {
+    let leader_epoch = batch.header.leader_epoch.ok_or(ReplicationError::MissingEpoch)?;
     Ok(BatchSpan { base: batch.header.base_offset, next: batch.header.next_offset(), leader_epoch })
 }

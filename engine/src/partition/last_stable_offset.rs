@@ -1,8 +1,8 @@
-//! What `read_committed` means in a log that holds transactions: where it is stable, and what of it was aborted.
+//! Support for `read_committed`: the last stable offset, and the aborted transactions in a range of the local log.
 //!
-//! Path: a consumer's read of the disk (`read`), or the copy of a segment (`tiering`) → the batches behind it, up to the markers.
-//! What is in the slow store alone has its aborted transactions beside it, so nothing here reads the store.
-//! Cost: without transactions a look at each header; with them the log is read as far as the longest one reaches.
+//! The log has no transaction index. A read without transactions inspects only batch headers. Otherwise the log is
+//! scanned forward to the last marker of those transactions. Remote segments store their aborted transactions, so this
+//! file never reads tiered storage.
 
 use sakia_log::limits::SCAN_BYTES;
 use sakia_log::{AtLeastOne, LogError, LogRead};
@@ -12,37 +12,45 @@ use sakia_remote::tier::Aborted;
 
 use super::Partition;
 use super::aborted_transactions::Transactions;
-use crate::partition::messages::ReadResult;
+use super::messages::{ConsumerReadResult, ReadStatus};
 
 impl Partition {
-    /// The last stable offset, where so much is committed: no transaction is open below it, but one whose first records were deleted.
-    pub(crate) fn stable_below(&self, committed: Offset) -> Offset {
-        self.log.first_open_transaction().map_or(committed, |open| open.max(self.log.start()).min(committed))
+    /// Returns the last stable offset for a given high watermark. No transaction is open below it, except one whose
+    /// first records were deleted.
+    pub(crate) fn last_stable_offset(&self, high_watermark: Offset) -> Offset {
+        self.log.first_open_transaction().map_or(high_watermark, |open| open.max(self.log.start()).min(high_watermark))
     }
 
-    /// A row of batches with the aborted transactions among them; without any while the end of one is not committed.
-    pub(crate) async fn committed_row(&self, row: usize, found: LogRead) -> Result<ReadResult, LogError> {
-        let mut transactions = Transactions::below(found.next);
-        found.bytes.iter().for_each(|piece| transactions.take(piece));
-        let Some(aborted) = self.aborted(transactions, found.next).await? else { return Ok(self.empty_row(row)) };
-        let listed = |one: Aborted| AbortedTransaction { producer_id: one.producer_id, first_offset: one.first };
-        Ok(ReadResult { aborted: aborted.into_iter().map(listed).collect(), ..self.row_of(row, found) })
+    /// Returns `records` with their aborted transactions, or no records if one of their markers is not committed yet.
+    pub(super) async fn read_committed(&self, row: usize, records: LogRead) -> Result<ConsumerReadResult, LogError> {
+        let mut transactions = Transactions::below(records.next);
+        records.bytes.iter().for_each(|buffer| transactions.take(buffer));
+        let Some(aborted) = self.find_aborted(transactions, records.next).await? else {
+            return Ok(self.empty_result(row, ReadStatus::Complete));
+        };
+        let mut result = self.records_result(row, records);
+        let to_wire = |txn: Aborted| AbortedTransaction { producer_id: txn.producer_id, first_offset: txn.first };
+        result.data.aborted_transactions = aborted.into_iter().map(to_wire).collect();
+        Ok(result)
     }
 
-    /// Reads on from `at` until each of these transactions has ended, and gives those that were aborted. `None`: the end of one is not
-    /// committed yet.
-    pub(crate) async fn aborted(
+    /// Scans from `offset` until all of `transactions` have ended, and returns those that were aborted. Returns `None` if
+    /// a marker is not committed yet.
+    ///
+    /// # Errors
+    /// Returns the log's error if a read fails.
+    pub(crate) async fn find_aborted(
         &self,
         mut transactions: Transactions,
-        mut at: Offset,
+        mut offset: Offset,
     ) -> Result<Option<Vec<Aborted>>, LogError> {
         while transactions.are_open() {
-            let read = self.log.read(at, self.served_below(), SCAN_BYTES, AtLeastOne::Yes).await?;
-            if read.is_empty() {
+            let records = self.log.read(offset, self.readable_end(), SCAN_BYTES, AtLeastOne::Yes).await?;
+            if records.is_empty() {
                 return Ok(None);
             }
-            read.bytes.iter().for_each(|piece| transactions.take(piece));
-            at = read.next;
+            records.bytes.iter().for_each(|buffer| transactions.take(buffer));
+            offset = records.next;
         }
         Ok(Some(transactions.into_aborted()))
     }

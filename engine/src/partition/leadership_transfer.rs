@@ -1,43 +1,45 @@
-//! A leadership that another replica takes over although nothing is wrong (R15). What decides is in `replication::hand_over`.
+//! Planned transfer of leadership to another in-sync replica (R15).
 //!
-//! Path: `LeaderWanted` in the metadata, or a stop of this broker → closed to producers → AlterPartition with the next leader →
-//! the partition's new record ends the role here.
+//! A transfer starts when the controller asks for another leader or when this broker shuts down. The leader stops
+//! accepting writes, waits until its successor has the whole log, and proposes the successor in an AlterPartition
+//! request. The role ends when the new partition record arrives.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_metadata::event::LeaderWanted;
-use sakia_replication::{HandOver, LeaderState, Proposed};
+use sakia_replication::{HandOver, Proposed};
 use tracing::debug;
 
-use super::{Partition, Role, clock};
-use crate::replica_manager::ReplicaManager;
+use super::leader::Leader;
+use super::{Partition, clock};
+
+impl Leader {
+    /// Proposes the successor if a transfer is in progress and the successor is ready.
+    pub(super) fn maybe_transfer_leadership(&mut self, partition: &Partition, now: Duration) {
+        let Some(proposal) = self.state.hand_over(partition.log.appended(), now) else { return };
+        if let Proposed::Leader(HandOver { to, end }) = proposal.proposed {
+            let (topic, partition) = (&partition.topic, partition.key.partition);
+            debug!(%topic, %partition, successor = %to, log_end_offset = %end, "transferring leadership");
+        }
+        partition.propose(proposal);
+    }
+}
 
 impl Partition {
-    /// The controller wants another replica to lead. Nothing if this one does not lead in that epoch (yet).
-    pub(crate) fn leader_wanted(self: &Rc<Self>, shard: &ReplicaManager, wanted: &LeaderWanted) {
-        let Role::Leader(leader) = &mut *self.role.borrow_mut() else { return };
-        if leader.leader_epoch() == wanted.leader_epoch {
-            let now = clock();
-            leader.want_leader(wanted.to, now);
-            self.hand_over(shard, leader, now);
-        }
-    }
-
-    /// The broker stops, or gives its registration up: whoever can is to lead instead.
-    pub(crate) fn leave(self: &Rc<Self>, shard: &ReplicaManager) {
-        let Role::Leader(leader) = &mut *self.role.borrow_mut() else { return };
+    /// Starts a transfer that the controller requested. Ignored unless this replica leads in the request's epoch.
+    pub(crate) fn transfer_leadership(&self, request: &LeaderWanted) {
+        let leader = self.leader_mut().filter(|leader| leader.state.leader_epoch() == request.leader_epoch);
+        let Some(mut leader) = leader else { return };
         let now = clock();
-        leader.leave(now);
-        self.hand_over(shard, leader, now);
+        leader.state.want_leader(request.to, now);
+        leader.maybe_transfer_leadership(self, now);
     }
 
-    /// Takes a move that is under way a step on.
-    pub(crate) fn hand_over(self: &Rc<Self>, shard: &ReplicaManager, leader: &mut LeaderState, now: Duration) {
-        let Some(proposal) = leader.hand_over(self.log.appended(), now) else { return };
-        if let Proposed::Leader(HandOver { to, end }) = proposal.proposed {
-            debug!(topic = %self.topic, partition = %self.key.partition, %to, %end, "handing over");
-        }
-        shard.proposals.add(self.clone(), proposal);
+    /// Starts a transfer to any suitable replica, because the broker is shutting down or registering again.
+    pub(crate) fn relinquish_leadership(&self) {
+        let Some(mut leader) = self.leader_mut() else { return };
+        let now = clock();
+        leader.state.leave(now);
+        leader.maybe_transfer_leadership(self, now);
     }
 }

@@ -1,10 +1,8 @@
-//! Where a log starts: DeleteRecords moves it at the leader, and followers go after it.
+//! The log start offset: DeleteRecords advances it on the leader, and followers adopt it from fetch responses.
 //!
-//! Path: DeleteRecords → the leader's log and its checkpoint → the metadata, if the bucket holds the log → the follower's next fetch → its
-//! log and its checkpoint → the fetch after that, which says so → the answer.
-//!
-//! Invariant: whoever says that its log starts at an offset says so after a restart too. Else a replica that leads later would bring back
-//! what was answered as deleted; and so would one that has lost its disk, and begins with the bucket.
+//! A replica reports a log start offset only after it has been checkpointed, and a leader whose log is in the remote WAL
+//! also records it in the cluster metadata. Otherwise a restart or a recovery from the bucket could bring back records
+//! whose deletion was acknowledged.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,93 +12,91 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 use tracing::info;
 
-use super::{Partition, Role};
-use crate::partition::messages::Refusal;
-use crate::replica_manager::ReplicaManager;
+use super::Partition;
+use super::messages::Refusal;
+use super::role::Role;
 
-/// Between looks at the starts of followers.
-const LOOK: Duration = Duration::from_millis(10);
+/// How often DeleteRecords checks whether the followers have advanced their log start offsets.
+const LOW_WATERMARK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Partition {
-    /// Forgets everything below `before`, or what is committed. Gives the smallest start over all live replicas once that has
-    /// reached it.
+    /// Deletes the records below `offset`, or below the high watermark if it is `None`. Returns the low watermark, which
+    /// is the smallest log start offset of all live replicas, once it has reached that offset.
+    ///
+    /// # Errors
+    /// Fails if this replica is not the leader, if `offset` is above the high watermark, or after `max_wait`.
     pub(crate) async fn delete_records(
-        self: Rc<Self>,
-        shard: Rc<ReplicaManager>,
-        before: Option<Offset>,
-        limit: Duration,
+        self: &Rc<Self>,
+        offset: Option<Offset>,
+        max_wait: Duration,
     ) -> Result<Offset, Refusal> {
-        let committed = match &*self.role.borrow() {
-            Role::Leader(leader) => leader.high_watermark(),
-            Role::Idle | Role::Follower(_) => return Err(Refusal::code(ErrorCode::NotLeaderOrFollower)),
-        };
-        let before = before.unwrap_or(committed);
-        if before > committed {
+        let not_leader = || Refusal::code(ErrorCode::NotLeaderOrFollower);
+        let high_watermark = self.leader().ok_or_else(not_leader)?.state.high_watermark();
+        let offset = offset.unwrap_or(high_watermark);
+        if offset > high_watermark {
             return Err(Refusal::code(ErrorCode::OffsetOutOfRange));
         }
-        if before > self.log.start() {
-            info!(topic = %self.topic, partition = %self.key.partition, %before, "records are deleted");
-            self.log.advance_start(before);
-            self.waiters.borrow_mut().replicas_changed();
+        if offset > self.log.start() {
+            info!(topic = %self.topic, partition = %self.key.partition, log_start_offset = %offset, "deleting records");
+            self.advance_log_start(offset);
         }
-        // Even if the start is there already: somebody else may have moved it a moment ago.
-        if !shard.write_checkpoint().await {
+        // Checkpoint even if the offset did not move, because a concurrent request may just have moved it.
+        if !self.context.log_dir.write_checkpoint().await {
             return Err(Refusal::code(ErrorCode::KafkaStorageError));
         }
-        let reached = async {
-            shard.wal_hooks.commit_log_start(&self).await.map_err(Refusal::code)?;
+        let replicated = async {
+            self.context.wal_hooks.commit_log_start(self).await.map_err(Refusal::code)?;
             loop {
-                let start = match &*self.role.borrow() {
-                    Role::Leader(leader) => leader.low_watermark(self.log.start()),
-                    Role::Idle | Role::Follower(_) => return Err(Refusal::code(ErrorCode::NotLeaderOrFollower)),
-                };
-                if start >= before {
-                    return Ok(start);
+                let low_watermark = self.leader().ok_or_else(not_leader)?.state.low_watermark(self.log.start());
+                if low_watermark >= offset {
+                    return Ok(low_watermark);
                 }
-                sleep(LOOK).await;
+                sleep(LOW_WATERMARK_POLL_INTERVAL).await;
             }
         };
-        timeout(limit, reached).await.unwrap_or_else(|_| Err(Refusal::code(ErrorCode::RequestTimedOut)))
+        timeout(max_wait, replicated).await.unwrap_or_else(|_| Err(Refusal::code(ErrorCode::RequestTimedOut)))
     }
 
-    /// A follower's log starts where its leader's does, as far as it is committed here.
-    pub(crate) fn follow_start(self: &Rc<Self>, shard: &Rc<ReplicaManager>) {
-        let wanted = match &*self.role.borrow() {
-            Role::Follower(follower) if !self.is_cutting.get() => follower.leader_log_start(),
+    /// Advances the log start offset and wakes replica fetches, so that followers learn about it.
+    pub(crate) fn advance_log_start(&self, offset: Offset) {
+        self.log.advance_start(offset);
+        self.wake_replica_fetches();
+    }
+
+    /// Advances a follower's log start offset to that of its leader, but not beyond its own high watermark.
+    pub(super) fn maybe_follow_leader_log_start(self: &Rc<Self>) {
+        // A follower that is truncating does not match here.
+        let leader_log_start = match &*self.role.borrow() {
+            Role::Follower(follower) => follower.state.leader_log_start(),
             _ => None,
         };
-        let (start, before) = (wanted.map(|start| start.min(self.high_watermark.get())), self.log.start());
-        let Some(start) = start.filter(|start| *start > before) else { return };
-        self.log.advance_start(start);
-        if self.kept_start.get().is_none() {
-            self.kept_start.set(Some(before));
-            spawn(Class::Foreground, self.clone().keep_start(shard.clone())).detach();
+        let previous = self.log.start();
+        let target = leader_log_start.map(|offset| offset.min(self.high_watermark.get()));
+        let Some(target) = target.filter(|target| *target > previous) else { return };
+        self.log.advance_start(target);
+        if self.checkpointed_log_start.get().is_none() {
+            self.checkpointed_log_start.set(Some(previous));
+            spawn(Class::Foreground, self.clone().checkpoint_log_start()).detach();
         }
     }
 
-    /// Has the new start written down; then the leader is told.
-    async fn keep_start(self: Rc<Self>, shard: Rc<ReplicaManager>) {
+    /// Checkpoints the log start offset, and then reports it to the leader.
+    async fn checkpoint_log_start(self: Rc<Self>) {
         loop {
-            let start = self.log.start();
-            if !shard.write_checkpoint().await {
+            let log_start = self.log.start();
+            if !self.context.log_dir.write_checkpoint().await {
                 return;
             }
-            if self.log.start() == start {
+            if self.log.start() == log_start {
                 break;
             }
         }
-        self.kept_start.set(None);
-        let leader = match &*self.role.borrow() {
-            Role::Follower(follower) => Some(follower.leader()),
-            Role::Idle | Role::Leader(_) => None,
-        };
-        if let Some(leader) = leader {
-            self.report(&shard, leader);
-        }
+        self.checkpointed_log_start.set(None);
+        self.update_fetcher();
     }
 
-    /// Where this log starts, also after a restart.
-    pub(crate) fn told_start(&self) -> Offset {
-        self.kept_start.get().unwrap_or_else(|| self.log.start())
+    /// Returns the log start offset that a follower may report, because it survives a restart.
+    pub(super) fn durable_log_start_offset(&self) -> Offset {
+        self.checkpointed_log_start.get().unwrap_or_else(|| self.log.start())
     }
 }

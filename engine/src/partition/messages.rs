@@ -123,80 +123,121 @@ pub struct PartitionRead {
     pub bytes_until: Option<Offset>,
 }
 
-/// What a read gave.
+/// The part of a read's result that goes into the partition's entry of a Fetch response.
 #[derive(Clone, Debug)]
-pub struct ReadResult {
-    /// Its row in the request.
+pub struct FetchPartitionData {
+    /// The index of the partition entry in the request.
     pub row: usize,
-    /// Kafka's code; the ends below are -1 on the wire when it is not NONE.
+    /// With any code other than `NONE`, the three offsets are `None`, which is -1 on the wire.
     pub error: ErrorCode,
-    /// High watermark.
     pub high_watermark: Option<Offset>,
-    /// Last stable offset.
-    pub last_stable: Option<Offset>,
-    /// First offset of the log.
-    pub log_start: Option<Offset>,
-    /// Where the follower's log leaves the leader's: (epoch, its end).
-    pub diverging: Option<(LeaderEpoch, Offset)>,
-    /// The leader to go to instead.
-    pub leader: Option<(BrokerId, LeaderEpoch)>,
-    /// The replica that a consumer should read instead.
+    pub last_stable_offset: Option<Offset>,
+    pub log_start_offset: Option<Offset>,
+    /// The last leader epoch that the reader has in common with the leader, and its end offset (KIP-595).
+    pub diverging_epoch: Option<(LeaderEpoch, Offset)>,
+    /// The leader to which the reader should send its next fetch (KIP-951).
+    pub current_leader: Option<(BrokerId, LeaderEpoch)>,
+    /// The replica from which a consumer should read instead (KIP-392).
     pub preferred_replica: Option<BrokerId>,
-    /// Whole batches, lent.
+    /// Whole record batches.
     pub records: Vec<Lease>,
-    /// Aborted transactions among them.
-    pub aborted: Vec<AbortedTransaction>,
-    /// References, for a follower that takes them.
-    pub references: Vec<SliceReference>,
-    /// Number of the first object that a follower lacks something of, if it is behind.
-    pub lacks: Option<u64>,
-    /// There are records, and the bounds left no room for their first batch.
-    pub is_withheld: bool,
-    /// Read again at this time at the latest (time since the broker's start).
-    pub again_at: Option<Duration>,
-    /// Records are on their way from the slow store, or from objects that a leader began without.
-    pub awaits_tier: bool,
-    /// Its records are from the slow store.
-    pub is_from_tier: bool,
-    /// Answer at once, whatever the reader would wait for.
-    pub is_urgent: bool,
+    /// The aborted transactions that overlap `records`.
+    pub aborted_transactions: Vec<AbortedTransaction>,
 }
 
-impl ReadResult {
-    /// Whether it gives the reader something to do.
-    #[must_use]
-    pub fn has_data(&self) -> bool {
-        !self.records.is_empty() || !self.references.is_empty() || self.diverging.is_some()
-    }
-
-    /// Bytes of its records.
-    #[must_use]
-    pub fn record_bytes(&self) -> usize {
-        self.records.iter().map(Bytes::len).sum()
-    }
-
-    /// A row with nothing but an error.
+impl FetchPartitionData {
+    /// Returns an entry with only an error code.
     #[must_use]
     pub fn error(row: usize, error: ErrorCode) -> Self {
         Self {
             row,
             error,
             high_watermark: None,
-            last_stable: None,
-            log_start: None,
-            diverging: None,
-            leader: None,
+            last_stable_offset: None,
+            log_start_offset: None,
+            diverging_epoch: None,
+            current_leader: None,
             preferred_replica: None,
             records: Vec::new(),
-            aborted: Vec::new(),
-            references: Vec::new(),
-            lacks: None,
-            is_withheld: false,
-            again_at: None,
-            awaits_tier: false,
-            is_from_tier: false,
-            is_urgent: false,
+            aborted_transactions: Vec::new(),
         }
+    }
+
+    /// Returns the total size of the records.
+    #[must_use]
+    pub fn record_bytes(&self) -> usize {
+        self.records.iter().map(Bytes::len).sum()
+    }
+}
+
+/// The result of reading one partition for a consumer.
+#[derive(Clone, Debug)]
+pub struct ConsumerReadResult {
+    pub data: FetchPartitionData,
+    pub status: ReadStatus,
+}
+
+/// How a consumer's read affects when and how the response is sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadStatus {
+    /// The result contains what was available locally, which may be nothing.
+    Complete,
+    /// The records come from tiered storage, so the response is sent with a lower priority.
+    FromTieredStorage,
+    /// There are records, but their first batch exceeds the size limit.
+    Withheld,
+    /// The records are being downloaded from tiered storage or from the remote WAL.
+    RemotePending,
+    /// The response must be sent without waiting for `fetch.min.bytes`.
+    RespondNow,
+}
+
+impl ConsumerReadResult {
+    /// Returns whether the consumer has to act on this result, so that the fetch must not wait for more records.
+    #[must_use]
+    pub fn must_respond_now(&self) -> bool {
+        self.data.error != ErrorCode::None
+            || self.data.preferred_replica.is_some()
+            || self.data.diverging_epoch.is_some()
+            || self.status == ReadStatus::RespondNow
+    }
+}
+
+impl From<FetchPartitionData> for ConsumerReadResult {
+    fn from(data: FetchPartitionData) -> Self {
+        Self { data, status: ReadStatus::Complete }
+    }
+}
+
+/// The result of reading one partition for a follower.
+#[derive(Clone, Debug)]
+pub struct ReplicaReadResult {
+    pub data: FetchPartitionData,
+    /// The slices that the follower should download from the remote WAL.
+    pub references: Vec<SliceReference>,
+    /// The sequence number of the first WAL object with records that a lagging follower is missing.
+    pub first_missing_object: Option<u64>,
+    /// The monotonic time at which a waiting fetch must read again, even if it is not woken.
+    pub retry_at: Option<Duration>,
+}
+
+impl ReplicaReadResult {
+    /// Returns whether the follower has to act on this result, so that the fetch must not wait.
+    #[must_use]
+    pub fn must_respond_now(&self) -> bool {
+        self.needs_partition_entry() || !self.references.is_empty()
+    }
+
+    /// Returns whether the response needs a Kafka partition entry. Offsets and references go into its remote WAL field.
+    #[must_use]
+    pub fn needs_partition_entry(&self) -> bool {
+        self.data.error != ErrorCode::None || self.data.diverging_epoch.is_some() || !self.data.records.is_empty()
+    }
+}
+
+impl From<FetchPartitionData> for ReplicaReadResult {
+    fn from(data: FetchPartitionData) -> Self {
+        Self { data, references: Vec::new(), first_missing_object: None, retry_at: None }
     }
 }
 

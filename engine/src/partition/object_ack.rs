@@ -1,353 +1,62 @@
-//! A leader whose topic is acknowledged by objects: how its bytes reach the bucket (R18).
+//! The leader's side of `remote.wal.ack=object`, where the bucket acknowledges acks=all writes (R18).
 //!
-//! Path: its run is open (`opening`), and the leadership begins → `lend_run` → (combiner) → `in_bucket`.
-//! Where `remote.wal.ack` is changed, `switch_ack` opens a run beside the replicas, or has them take over from it (R19).
-//! `state_in_bucket` is written down with the stream, for who leads next without this log (R21).
+//! The leader uploads its log to the broker's sequenced WAL stream within a WAL epoch, which the controller records.
+//! When `remote.wal.ack` changes on a live leader, the WAL epoch passes through these phases (R19):
 //!
-//! Invariant: ranges are lent in the order of their offsets from the start of the run on, each once; what memory no longer holds is read from
-//! the disk again.
+//! ```text
+//! to object:   CatchingUp ◄──► Converging ◄──► Open
+//! to replica:  Open ──► Closing ──► no WAL epoch
+//! ```
+//!
+//! Ranges are enqueued in offset order from the start of the WAL epoch, without gaps, and each only once. Records that
+//! have left memory are read from disk by the remote WAL service. This file performs no I/O.
 
 use std::rc::Rc;
 
-use sakia_log::Lent;
-use sakia_metadata::Image;
+use sakia_config::TopicSettings;
+use sakia_io::Lease;
+use sakia_log::{Lent, Log};
 use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_protocol::batch::{ScanEnd, scan};
 use sakia_protocol::ids::Offset;
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::stream_checkpoint::LogState;
-use sakia_replication::{AckRule, AckSwitch, Goal, IndexedSlice, LeaderState, Progressed, UploadProgress};
+use sakia_replication::{AckRule, AckSwitch, Goal, IndexedSlice, Progressed, UploadProgress};
 use tracing::info;
 
-use crate::partition::leader::LEND_BYTES_MAX;
-use crate::partition::{Partition, Role, clock};
-use crate::replica_manager::ReplicaManager;
+use super::leader::Leader;
+use super::upload::{DiskBacklog, UPLOAD_RANGE_BYTES_MAX};
+use super::upload_queue::UploadStream;
+use super::{Partition, clock};
 
-/// The same for one log: that of some thousand producers. Above it the log is left out.
+/// The maximum encoded size of one log's state in a WAL checkpoint, which is enough for a few thousand producers. A
+/// larger state is omitted.
 pub(crate) const LOG_STATE_BYTES: usize = 256 << 10;
 
-/// How far a leader's log is in the bucket.
+/// How much of a leader's log has been uploaded in its WAL epoch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct InRun {
-    /// Where it begins in the bucket: at a batch, and above the start that it was opened with if retention was faster.
-    begins: Offset,
-    /// The next offset to lend.
-    lent: Offset,
-    /// Everything from the start of the run up to here stands there.
-    end: Offset,
-    state: RunState,
-    /// Bytes that were lent and do not stand there yet.
-    awaited: usize,
+pub(super) struct WalEpochProgress {
+    /// The first uploaded offset. It is above the WAL epoch's recorded start if retention deleted records first.
+    start_offset: Offset,
+    /// All records from `start_offset` up to this offset are in the bucket.
+    durable_end: Offset,
+    /// The next offset to enqueue.
+    enqueued_end: Offset,
+    /// The size of the ranges that are enqueued but not durable.
+    bytes_in_flight: usize,
+    phase: Phase,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum RunState {
-    /// It was opened beside replicas, and takes what the log held before from the disk. New records are uploaded as if there were no run.
+enum Phase {
+    /// Existing records are uploaded from disk. New records still go to the best-effort stream.
     CatchingUp,
-    /// It takes what is appended. Replicas confirm alone until it has reached this. Rule: R19.
-    Levelling(Goal),
-    /// It takes what is appended, and acks=all waits for it.
+    /// New records go to the sequenced stream, but replicas alone acknowledge until the bucket reaches the target.
+    Converging(Goal),
+    /// New records go to the sequenced stream, and acks=all waits for the bucket.
     Open,
-    /// Replicas acknowledge again; what was lent is still on its way, and another run must not take it for its own.
-    Ending,
-}
-
-/// What checkpoints of the stream were told of a log.
-#[derive(Default)]
-pub(crate) struct ToldState {
-    /// Where it ended.
-    end: Option<Offset>,
-    /// How it stood at the last look, if the bucket lacked the end of it.
-    next: Option<LogState>,
-}
-
-impl Partition {
-    /// Whether the bucket holds the log, and neither another disk nor the slow store does.
-    pub(crate) fn is_in_bucket_alone(&self) -> bool {
-        let is_alone = matches!(&*self.role.borrow(), Role::Leader(leader) if leader.followers().is_empty());
-        is_alone && !self.uses_tier() && self.run.get().is_some_and(|run| run.state == RunState::Open)
-    }
-
-    /// How such a log stood lately, at an end up to which the bucket holds it. Nothing where that was told.
-    pub(crate) fn state_in_bucket(&self) -> Option<LogState> {
-        let run = self.run.get()?;
-        let mut told = self.told_state.borrow_mut();
-        let stands = |log: &LogState| log.end <= run.end;
-        let earlier = told.next.take().filter(stands);
-        let present = (told.end != Some(self.log.appended())).then(|| self.log_state());
-        let state = match present.filter(|log| log.encoded_length() <= LOG_STATE_BYTES) {
-            Some(present) if stands(&present) => Some(present),
-            // In a busy log the bucket always lacks something: the next look finds that it has this.
-            present => {
-                told.next = present;
-                earlier
-            }
-        };
-        told.end = state.as_ref().map(|log| log.end).or(told.end);
-        state
-    }
-
-    fn log_state(&self) -> LogState {
-        let epochs = self.log.with_epochs(|epochs| epochs.entries().iter().map(|one| (one.epoch, one.start)).collect());
-        LogState {
-            end: self.log.appended(),
-            start: self.log.start(),
-            epochs,
-            producers: self.log.producer_snapshot().into(),
-        }
-    }
-
-    /// What must have a record before acks=all is answered, as the partition and its topic stand.
-    pub(crate) fn ack_rule(&self, record: &PartitionImage) -> AckRule {
-        let Some(InRun { end: in_bucket, state, .. }) = self.present_run() else { return AckRule::Replicas };
-        match (record.wal_ack, self.settings().wal_ack) {
-            (WalAck::Object, WalAck::Object) => AckRule::Objects { in_bucket },
-            (WalAck::Replica, _) if state != RunState::Open => AckRule::Replicas,
-            _ => AckRule::Both { in_bucket },
-        }
-    }
-
-    /// Bytes of this partition that the bucket is still to confirm.
-    pub(crate) fn awaited_by_bucket(&self) -> usize {
-        self.run.get().map_or(0, |run| run.awaited)
-    }
-
-    /// The run, if it takes what is appended.
-    pub(crate) fn present_run(&self) -> Option<InRun> {
-        self.run.get().filter(|run| matches!(run.state, RunState::Open | RunState::Levelling(_)))
-    }
-
-    fn unended_run(&self) -> Option<InRun> {
-        self.run.get().filter(|run| run.state != RunState::Ending)
-    }
-
-    /// A leader learns that its run was opened, or is over.
-    pub(crate) fn follow_run(&self, record: &PartitionImage) {
-        match (self.run.get(), record.open_run()) {
-            (None, Some(run)) => {
-                let state = if record.wal_ack == WalAck::Object { RunState::Open } else { RunState::CatchingUp };
-                self.run.set(Some(InRun { begins: run.start, lent: run.start, end: run.start, state, awaited: 0 }));
-            }
-            (Some(run), None) => {
-                self.run.set((run.end < run.lent).then_some(InRun { state: RunState::Ending, ..run }));
-            }
-            (None, None) | (Some(_), Some(_)) => {}
-        }
-    }
-
-    /// Takes a switch of `remote.wal.ack` a step on. Rule: R19.
-    pub(crate) fn switch_ack(self: &Rc<Self>, shard: &Rc<ReplicaManager>, leader: &mut LeaderState) {
-        let (to, run) = (self.settings().wal_ack, self.run.get());
-        // Runs are forgotten when replicas take over, and with them what the disk lacks.
-        if to == WalAck::Replica && (run.is_none() || self.log.lacks_older()) {
-            return;
-        }
-        if shard.wal_hooks.is_epoch_pending(&self.key) {
-            // If a WAL epoch were closed before its requester saw it, the requester would wait for it forever.
-            return;
-        }
-        let record_of = |image: &Image| image.partition(&self.key).cloned().map(Box::new);
-        let start_of = |image: &Image| image.partition(&self.key)?.open_run().map(|run| run.start);
-        match shard.with_image(start_of) {
-            None if to == WalAck::Object && run.is_none() => {
-                let record = shard.with_image(record_of);
-                if let Some(record) = record.filter(|record| record.leader_epoch == leader.leader_epoch()) {
-                    shard.wal_hooks.open_epoch(self, record);
-                }
-            }
-            None => {}
-            Some(start) => {
-                let begins = run.map_or(start, |run| run.begins);
-                if to == WalAck::Object && begins > self.lies_elsewhere() {
-                    // What it left out was in the slow store, which the topic has left since.
-                    return;
-                }
-                let switch = AckSwitch { to, log_start: begins };
-                if let Some(proposal) = leader.switch_ack(switch, start, clock()) {
-                    let (topic, partition) = (&self.topic, self.key.partition);
-                    info!(topic, %partition, remote.wal.ack = to.name(), "whoever is to confirm acks=all has everything");
-                    shard.proposals.add(self.clone(), proposal);
-                }
-            }
-        }
-    }
-
-    /// Brings a run that was opened beside replicas to where the log is. Once that is in memory the run takes what is appended.
-    pub(crate) fn catch_up(self: &Rc<Self>, shard: &Rc<ReplicaManager>) {
-        let Some(run) = self.run.get() else { return };
-        match run.state {
-            RunState::CatchingUp | RunState::Levelling(_) if self.lacks_cold(run) => {
-                self.run.set(Some(InRun { state: RunState::CatchingUp, ..run }));
-                shard.wal_hooks.upload_from_disk(self);
-            }
-            RunState::CatchingUp => self.begin_levelling(shard, run),
-            RunState::Levelling(_) | RunState::Open | RunState::Ending => {}
-        }
-    }
-
-    fn begin_levelling(&self, shard: &Rc<ReplicaManager>, run: InRun) {
-        let goal = Goal { end: self.log.appended(), until: clock() + shard.settings.wal.fallback_after };
-        self.run.set(Some(InRun { state: RunState::Levelling(goal), ..run }));
-        self.ask_bucket_if_level(shard);
-    }
-
-    /// Once a run keeps up with the log, acks=all waits for it as well: then the bucket soon has everything, and may take over.
-    fn ask_bucket_if_level(&self, shard: &Rc<ReplicaManager>) {
-        let Some(run) = self.run.get() else { return };
-        let RunState::Levelling(goal) = run.state else { return };
-        match goal.look(&(run.end..self.log.appended()), clock()) {
-            Progressed::NotYet => {}
-            Progressed::TooLate => self.begin_levelling(shard, run),
-            Progressed::Level => {
-                self.run.set(Some(InRun { state: RunState::Open, ..run }));
-                self.set_ack_rule(AckRule::Both { in_bucket: run.end });
-            }
-        }
-    }
-
-    /// A late bucket keeps nobody waiting whose records replicas hold: they confirm alone until the run is level again. Rule: R19.
-    pub(crate) fn leave_out_late_bucket(&self, shard: &Rc<ReplicaManager>) {
-        let is_late = || self.upload.borrow().as_ref().is_some_and(UploadProgress::is_proving);
-        let waits = |run: &InRun| run.state == RunState::Open && run.end < self.log.appended();
-        let Some(run) = self.run.get().filter(|run| waits(run) && is_late()) else { return };
-        let may_leave = match &*self.role.borrow() {
-            Role::Leader(leader) => shard.with_image(|image| {
-                let record = image.partition(&self.key).filter(|record| record.leader_epoch == leader.leader_epoch());
-                record.is_some_and(|record| leader.may_ask_replicas_alone(record.wal_ack))
-            }),
-            Role::Idle | Role::Follower(_) => false,
-        };
-        if may_leave {
-            info!(topic = self.topic, partition = %self.key.partition, "the bucket is late, acks=all waits for replicas alone");
-            self.set_ack_rule(AckRule::Replicas);
-            self.begin_levelling(shard, run);
-        }
-    }
-
-    fn set_ack_rule(&self, rule: AckRule) {
-        let moved = match &mut *self.role.borrow_mut() {
-            Role::Leader(leader) => leader.set_ack_rule(rule, clock()),
-            Role::Idle | Role::Follower(_) => None,
-        };
-        self.committed(moved);
-    }
-
-    /// Whether what comes next is not in memory, or was deleted.
-    fn lacks_cold(&self, run: InRun) -> bool {
-        run.lent < self.log.local_start() || self.log.is_cold(run.lent)
-    }
-
-    /// Lends what the bucket lacks. What finds no room goes on when something stands there, or at the next look.
-    pub(crate) fn lend_run(self: &Rc<Self>, shard: &Rc<ReplicaManager>) {
-        while let Some(run) = self.present_run().filter(|run| run.lent < self.log.appended()) {
-            let Some(lent) = self.log.lend(run.lent, LEND_BYTES_MAX) else {
-                return shard.wal_hooks.upload_from_disk(self);
-            };
-            if self.lend_in_run(shard, lent, shard.settings.wal.queue_bytes) == QueueSpace::Blocked {
-                return;
-            }
-        }
-    }
-
-    /// Lends a range if no more than `queue_bytes` wait then.
-    fn lend_in_run(&self, shard: &ReplicaManager, lent: Lent, queue_bytes: usize) -> QueueSpace {
-        let role = self.role.borrow();
-        let (Role::Leader(leader), Some(run)) = (&*role, self.unended_run()) else { return QueueSpace::Blocked };
-        let is_next = lent.base == run.lent || is_planted(Planted::ForeignTailKept);
-        assert!(is_next, "ranges of a run lie end to end: {} after {}", lent.base, run.lent);
-        if !shard.bucket.take_room(lent.bytes.len(), run.awaited, queue_bytes) {
-            return QueueSpace::Blocked;
-        }
-        self.run.set(Some(InRun { lent: lent.next, awaited: run.awaited + lent.bytes.len(), ..run }));
-        // Followers wait for references only as long as for those of other topics.
-        if let Some(upload) = self.upload.borrow_mut().as_mut().filter(|upload| upload.lent() < lent.next) {
-            upload.lend(lent.next, clock());
-        }
-        shard.outbox.lend_gapless(self.ready_range(shard, leader, lent));
-        QueueSpace::Available
-    }
-
-    /// Returns the next offset to enqueue in the current WAL epoch.
-    pub(crate) fn next_upload_offset(&self) -> Option<Offset> {
-        self.run.get().map(|run| run.lent)
-    }
-
-    /// Returns the next offset to enqueue if its records have to be read from disk.
-    pub(crate) fn next_cold_upload_offset(&self) -> Option<Offset> {
-        self.unended_run().filter(|run| self.lacks_cold(*run)).map(|run| run.lent)
-    }
-
-    /// Retention was faster: a run that nobody relies on yet begins where the log does now. Not while something before that is under way.
-    pub(crate) fn skip_deleted_records(&self, to: Offset) -> QueueSpace {
-        let Some(run) = self.run.get().filter(|run| run.lent < to) else { return QueueSpace::Available };
-        if run.state != RunState::CatchingUp || run.end != run.lent {
-            return QueueSpace::Blocked;
-        }
-        self.run.set(Some(InRun { begins: to, lent: to, end: to, ..run }));
-        QueueSpace::Available
-    }
-
-    /// Enqueues batches that were read from disk. They fill at most half of the upload queue, so that they never cause
-    /// an `acks=all` write to be rejected.
-    ///
-    /// # Errors
-    /// How the scan ended, if a buffer does not consist of whole, valid batches.
-    pub(crate) fn enqueue_from_disk(
-        &self,
-        shard: &ReplicaManager,
-        buffers: Vec<sakia_io::Lease>,
-    ) -> Result<QueueSpace, ScanEnd> {
-        for mut buffer in buffers {
-            let end = scan(&buffer).finish();
-            if end != ScanEnd::Complete {
-                return Err(end);
-            }
-            while !buffer.is_empty() {
-                let lent = Lent::of(&buffer, LEND_BYTES_MAX);
-                let len = lent.bytes.len();
-                if self.lend_in_run(shard, lent, shard.settings.wal.queue_bytes / 2) == QueueSpace::Blocked {
-                    return Ok(QueueSpace::Blocked);
-                }
-                buffer = buffer.slice(len..);
-            }
-        }
-        Ok(QueueSpace::Available)
-    }
-
-    /// Whether a slice holds what the log had long before: nobody who follows asks for it, and the index is for the newest.
-    pub(crate) fn is_catching_up(&self, slice: &IndexedSlice) -> bool {
-        slice.object.is_gapless() && self.run.get().is_some_and(|run| run.state == RunState::CatchingUp)
-    }
-
-    /// A slice of the run stands in the bucket, and all before it.
-    pub(crate) fn in_bucket(&self, shard: &Rc<ReplicaManager>, slice: &IndexedSlice) {
-        let Some(run) = self.run.get() else { return };
-        let is_next =
-            slice.base == run.end || is_planted(Planted::ObjectOvertakes) || is_planted(Planted::ForeignTailKept);
-        assert!(is_next, "the bucket holds a run without gaps: {} after {}", slice.base, run.end);
-        let end = slice.next.max(run.end);
-        let is_over = run.state == RunState::Ending && end >= run.lent;
-        let stands = usize::try_from(slice.raw_length).expect("32 bits fit");
-        self.run.set((!is_over).then_some(InRun { end, awaited: run.awaited.saturating_sub(stands), ..run }));
-        if run.state == RunState::Ending {
-            return;
-        }
-        let moved = match &mut *self.role.borrow_mut() {
-            Role::Leader(leader) if leader.ack_rule().in_bucket().is_some() => leader.on_in_bucket(end, clock()),
-            Role::Leader(_) | Role::Idle | Role::Follower(_) => None,
-        };
-        self.committed(moved);
-        self.ask_bucket_if_level(shard);
-        self.lend_rest(shard);
-    }
-
-    /// Lends again if something found no room.
-    pub(crate) fn lend_rest(&self, shard: &ReplicaManager) {
-        let has_rest = |run: InRun| run.state == RunState::CatchingUp || run.lent < self.log.appended();
-        if self.unended_run().is_some_and(has_rest) {
-            self.mark_ready(shard);
-        }
-    }
+    /// Replicas acknowledge again. Ranges are still in flight, and a new WAL epoch must not count them as its own.
+    Closing,
 }
 
 /// Whether more ranges can be enqueued for upload.
@@ -356,4 +65,332 @@ pub(crate) enum QueueSpace {
     Available,
     /// Uploading resumes when an object is durable, or at the next maintenance pass.
     Blocked,
+}
+
+impl WalEpochProgress {
+    /// Returns the progress after applying a partition record, which may open or close the WAL epoch.
+    pub(super) fn reconcile(current: Option<Self>, record: &PartitionImage) -> Option<Self> {
+        match (current, record.open_run()) {
+            (None, Some(opened)) => Some(Self {
+                start_offset: opened.start,
+                durable_end: opened.start,
+                enqueued_end: opened.start,
+                bytes_in_flight: 0,
+                phase: if record.wal_ack == WalAck::Object { Phase::Open } else { Phase::CatchingUp },
+            }),
+            (Some(closed), None) => {
+                (closed.durable_end < closed.enqueued_end).then_some(Self { phase: Phase::Closing, ..closed })
+            }
+            (None, None) | (Some(_), Some(_)) => current,
+        }
+    }
+
+    /// Returns whether newly appended records go to the sequenced stream.
+    pub(super) fn takes_appends(self) -> bool {
+        matches!(self.phase, Phase::Open | Phase::Converging(_))
+    }
+
+    pub(super) fn is_catching_up(self) -> bool {
+        self.phase == Phase::CatchingUp
+    }
+
+    fn is_closing(self) -> bool {
+        self.phase == Phase::Closing
+    }
+
+    /// Returns whether the next record to enqueue is only on disk, or has been deleted.
+    fn is_next_record_cold(self, log: &Log) -> bool {
+        self.enqueued_end < log.local_start() || log.is_cold(self.enqueued_end)
+    }
+}
+
+/// Returns where a record must be before acks=all is acknowledged. The partition record has the committed ack mode, and
+/// the topic config has the desired one.
+pub(super) fn ack_rule(
+    wal_epoch: Option<WalEpochProgress>,
+    record: &PartitionImage,
+    config: &TopicSettings,
+) -> AckRule {
+    let Some(epoch) = wal_epoch.filter(|epoch| epoch.takes_appends()) else { return AckRule::Replicas };
+    let in_bucket = epoch.durable_end;
+    match (record.wal_ack, config.wal_ack) {
+        (WalAck::Object, WalAck::Object) => AckRule::Objects { in_bucket },
+        (WalAck::Replica, _) if epoch.phase != Phase::Open => AckRule::Replicas,
+        _ => AckRule::Both { in_bucket },
+    }
+}
+
+impl Leader {
+    /// Returns the size of this partition's ranges that the bucket has yet to acknowledge.
+    pub(super) fn bytes_awaiting_bucket(&self) -> usize {
+        self.wal_epoch.map_or(0, |epoch| epoch.bytes_in_flight)
+    }
+
+    /// Schedules an upload if the WAL epoch has records that could not be enqueued earlier.
+    pub(super) fn schedule_wal_epoch_backlog(&mut self, partition: &Partition) {
+        let has_backlog =
+            |epoch: WalEpochProgress| epoch.is_catching_up() || epoch.enqueued_end < partition.log.appended();
+        if self.wal_epoch.is_some_and(|epoch| !epoch.is_closing() && has_backlog(epoch)) {
+            self.schedule_upload(partition);
+        }
+    }
+
+    /// Moves between `CatchingUp` and `Converging`, depending on whether the next record is in memory.
+    pub(super) fn catch_up_wal_epoch(&mut self, partition: &Partition) -> DiskBacklog {
+        let Some(epoch) = &mut self.wal_epoch else { return DiskBacklog::None };
+        match epoch.phase {
+            Phase::CatchingUp | Phase::Converging(_) if epoch.is_next_record_cold(&partition.log) => {
+                epoch.phase = Phase::CatchingUp;
+                return DiskBacklog::Pending;
+            }
+            Phase::CatchingUp => self.begin_converging(partition),
+            Phase::Converging(_) | Phase::Open | Phase::Closing => {}
+        }
+        DiskBacklog::None
+    }
+
+    fn begin_converging(&mut self, partition: &Partition) {
+        let Some(epoch) = &mut self.wal_epoch else { return };
+        let until = clock() + partition.context.config.wal.fallback_after;
+        epoch.phase = Phase::Converging(Goal { end: partition.log.appended(), until });
+        self.maybe_finish_converging(partition);
+    }
+
+    /// Makes acks=all wait for the bucket too, once uploads keep up with the log. The bucket then soon has every
+    /// acknowledged record and can take over from the replicas.
+    fn maybe_finish_converging(&mut self, partition: &Partition) {
+        let Some(epoch) = &mut self.wal_epoch else { return };
+        let Phase::Converging(target) = epoch.phase else { return };
+        match target.look(&(epoch.durable_end..partition.log.appended()), clock()) {
+            Progressed::NotYet => {}
+            Progressed::TooLate => self.begin_converging(partition),
+            Progressed::Level => {
+                epoch.phase = Phase::Open;
+                let rule = AckRule::Both { in_bucket: epoch.durable_end };
+                partition.advance_high_watermark(self.state.set_ack_rule(rule, clock()));
+            }
+        }
+    }
+
+    /// Stops waiting for a slow bucket during a switch of the ack mode, as long as replicas may still acknowledge alone.
+    /// The WAL epoch then has to converge again (R19).
+    pub(super) fn maybe_bypass_slow_bucket(&mut self, partition: &Partition) {
+        let is_awaited =
+            |epoch: WalEpochProgress| epoch.phase == Phase::Open && epoch.durable_end < partition.log.appended();
+        if !self.wal_epoch.is_some_and(is_awaited) || !self.upload.as_ref().is_some_and(UploadProgress::is_proving) {
+            return;
+        }
+        let may_bypass = partition.context.metadata.with_image(|image| {
+            image.partition(&partition.key).is_some_and(|record| {
+                record.leader_epoch == self.state.leader_epoch() && self.state.may_ask_replicas_alone(record.wal_ack)
+            })
+        });
+        if may_bypass {
+            let (topic, index) = (&partition.topic, partition.key.partition);
+            info!(%topic, partition = %index, "uploads are slow; acks=all waits only for replicas until they catch up");
+            partition.advance_high_watermark(self.state.set_ack_rule(AckRule::Replicas, clock()));
+            self.begin_converging(partition);
+        }
+    }
+
+    /// Enqueues the WAL epoch's missing records from memory, as far as the upload queue has space.
+    pub(super) fn enqueue_sequenced(&mut self, partition: &Partition) -> DiskBacklog {
+        let (log, queue_bytes) = (&partition.log, partition.context.config.wal.queue_bytes);
+        while let Some(epoch) = self.wal_epoch.filter(|epoch| epoch.enqueued_end < log.appended()) {
+            let Some(lease) = log.lend(epoch.enqueued_end, UPLOAD_RANGE_BYTES_MAX) else { return DiskBacklog::Pending };
+            if self.try_enqueue(partition, lease, queue_bytes) == QueueSpace::Blocked {
+                break;
+            }
+        }
+        DiskBacklog::None
+    }
+
+    /// Enqueues the next range, unless the broker would then have more than `queue_bytes` in flight.
+    fn try_enqueue(&mut self, partition: &Partition, lease: Lent, queue_bytes: usize) -> QueueSpace {
+        let Some(epoch) = self.wal_epoch.as_mut().filter(|epoch| !epoch.is_closing()) else {
+            return QueueSpace::Blocked;
+        };
+        assert!(
+            lease.base == epoch.enqueued_end || is_planted(Planted::ForeignTailKept),
+            "ranges of a WAL epoch must be contiguous: {} after {}",
+            lease.base,
+            epoch.enqueued_end
+        );
+        if !partition.context.uploads.bucket.take_room(lease.bytes.len(), epoch.bytes_in_flight, queue_bytes) {
+            return QueueSpace::Blocked;
+        }
+        epoch.enqueued_end = lease.next;
+        epoch.bytes_in_flight += lease.bytes.len();
+        // Followers fall back to direct replication after the same delay as with best-effort uploads.
+        if let Some(upload) = self.upload.as_mut().filter(|upload| upload.lent() < lease.next) {
+            upload.lend(lease.next, clock());
+        }
+        partition.push_range(UploadStream::Sequenced, &self.state, lease);
+        QueueSpace::Available
+    }
+
+    /// Handles a slice that is durable together with everything before it in the sequenced stream.
+    pub(super) fn on_sequenced_slice_durable(&mut self, partition: &Partition, slice: &IndexedSlice) {
+        let Some(epoch) = &mut self.wal_epoch else { return };
+        assert!(
+            slice.base == epoch.durable_end
+                || is_planted(Planted::ObjectOvertakes)
+                || is_planted(Planted::ForeignTailKept),
+            "slices of a WAL epoch must be published without gaps: {} after {}",
+            slice.base,
+            epoch.durable_end
+        );
+        epoch.durable_end = epoch.durable_end.max(slice.next);
+        let slice_bytes = usize::try_from(slice.raw_length).expect("a u32 fits in a usize");
+        epoch.bytes_in_flight = epoch.bytes_in_flight.saturating_sub(slice_bytes);
+        if epoch.is_closing() {
+            self.wal_epoch.take_if(|epoch| epoch.durable_end >= epoch.enqueued_end);
+            return;
+        }
+        if self.state.ack_rule().in_bucket().is_some() {
+            partition.advance_high_watermark(self.state.on_in_bucket(epoch.durable_end, clock()));
+        }
+        self.maybe_finish_converging(partition);
+        self.schedule_wal_epoch_backlog(partition);
+    }
+}
+
+impl Partition {
+    /// Takes the next step towards the configured ack mode: opens a WAL epoch, or proposes the switch (R19).
+    pub(super) fn maybe_switch_ack_mode(self: &Rc<Self>) {
+        let Some((leader_epoch, progress)) =
+            self.leader().map(|leader| (leader.state.leader_epoch(), leader.wal_epoch))
+        else {
+            return;
+        };
+        let (to, context) = (self.config.borrow().wal_ack, &self.context);
+        // The switch to replicas removes the WAL epochs from the metadata, so backfill has to finish first.
+        if to == WalAck::Replica && (progress.is_none() || self.log.lacks_older()) {
+            return;
+        }
+        if context.wal_hooks.is_epoch_pending(&self.key) {
+            // If a WAL epoch were closed before its requester saw it, the requester would wait for it forever.
+            return;
+        }
+        let epoch_start = context.metadata.with_image(|image| Some(image.partition(&self.key)?.open_run()?.start));
+        let Some(epoch_start) = epoch_start else {
+            if to == WalAck::Object && progress.is_none() {
+                let record = context.metadata.with_image(|image| image.partition(&self.key).cloned());
+                if let Some(record) = record.filter(|record| record.leader_epoch == leader_epoch) {
+                    context.wal_hooks.open_epoch(self, Box::new(record));
+                }
+            }
+            return;
+        };
+        let log_start = progress.map_or(epoch_start, |progress| progress.start_offset);
+        if to == WalAck::Object && log_start > self.lies_elsewhere() {
+            // The WAL epoch skipped records that were in tiered storage, and tiering has been disabled since.
+            return;
+        }
+        let switch = AckSwitch { to, log_start };
+        if let Some(proposal) =
+            self.leader_mut().and_then(|mut leader| leader.state.switch_ack(switch, epoch_start, clock()))
+        {
+            let (topic, partition) = (&self.topic, self.key.partition);
+            info!(%topic, %partition, remote.wal.ack = to.name(), "proposing to switch the ack mode");
+            self.propose(proposal);
+        }
+    }
+
+    /// Returns the next offset to enqueue in the current WAL epoch.
+    pub(crate) fn next_upload_offset(&self) -> Option<Offset> {
+        Some(self.leader()?.wal_epoch?.enqueued_end)
+    }
+
+    /// Returns the next offset to enqueue if its records have to be read from disk.
+    pub(crate) fn next_cold_upload_offset(&self) -> Option<Offset> {
+        let epoch = self.leader()?.wal_epoch?;
+        (!epoch.is_closing() && epoch.is_next_record_cold(&self.log)).then_some(epoch.enqueued_end)
+    }
+
+    /// Restarts the WAL epoch's uploads at `offset`, because retention has deleted the records below it. This is allowed
+    /// only while nothing relies on the WAL epoch and no range is in flight.
+    pub(crate) fn skip_deleted_records(&self, offset: Offset) -> QueueSpace {
+        let mut leader = self.leader_mut();
+        let epoch = leader.as_mut().and_then(|leader| leader.wal_epoch.as_mut());
+        let Some(epoch) = epoch.filter(|epoch| epoch.enqueued_end < offset) else { return QueueSpace::Available };
+        if !epoch.is_catching_up() || epoch.durable_end != epoch.enqueued_end {
+            return QueueSpace::Blocked;
+        }
+        (epoch.start_offset, epoch.durable_end, epoch.enqueued_end) = (offset, offset, offset);
+        QueueSpace::Available
+    }
+
+    /// Enqueues batches that were read from disk. They fill at most half of the upload queue, so that they never cause
+    /// an acks=all write to be rejected.
+    ///
+    /// # Errors
+    /// Returns how the scan ended if a buffer does not consist of whole, valid batches.
+    pub(crate) fn enqueue_from_disk(&self, buffers: Vec<Lease>) -> Result<QueueSpace, ScanEnd> {
+        let Some(mut leader) = self.leader_mut() else { return Ok(QueueSpace::Blocked) };
+        for mut buffer in buffers {
+            let end = scan(&buffer).finish();
+            if end != ScanEnd::Complete {
+                return Err(end);
+            }
+            while !buffer.is_empty() {
+                let lease = Lent::of(&buffer, UPLOAD_RANGE_BYTES_MAX);
+                buffer = buffer.slice(lease.bytes.len()..);
+                if leader.try_enqueue(self, lease, self.context.config.wal.queue_bytes / 2) == QueueSpace::Blocked {
+                    return Ok(QueueSpace::Blocked);
+                }
+            }
+        }
+        Ok(QueueSpace::Available)
+    }
+
+    /// Returns whether the remote WAL is the only other copy of this log: there are no followers and no tiered storage.
+    pub(crate) fn is_backed_only_by_wal(&self) -> bool {
+        let Some(leader) = self.leader() else { return false };
+        let is_open = leader.wal_epoch.is_some_and(|epoch| epoch.phase == Phase::Open);
+        is_open && leader.state.followers().is_empty() && !self.uses_tier()
+    }
+
+    /// Returns a recent state of the log for the next WAL checkpoint, or `None` if there is no new one (R21).
+    pub(crate) fn next_checkpoint_state(&self) -> Option<LogState> {
+        let mut leader = self.leader_mut()?;
+        let durable_end = leader.wal_epoch?.durable_end;
+        leader.wal_checkpoints.next_state(&self.log, durable_end)
+    }
+}
+
+/// Chooses the log states for WAL checkpoints. A state qualifies only once all of its records are in the bucket.
+#[derive(Default)]
+pub(super) struct CheckpointTracker {
+    /// The log end offset of the last state that was returned.
+    last_end: Option<Offset>,
+    /// A state from the previous call whose records were not all in the bucket yet.
+    candidate: Option<LogState>,
+}
+
+impl CheckpointTracker {
+    fn next_state(&mut self, log: &Log, durable_end: Offset) -> Option<LogState> {
+        let is_durable = |state: &LogState| state.end <= durable_end;
+        let previous = self.candidate.take().filter(is_durable);
+        let current = (self.last_end != Some(log.appended())).then(|| snapshot(log));
+        let state = match current.filter(|state| state.encoded_length() <= LOG_STATE_BYTES) {
+            Some(current) if is_durable(&current) => Some(current),
+            // The current state of a busy log is never durable yet, but it will be by the next call.
+            current => {
+                self.candidate = current;
+                previous
+            }
+        };
+        self.last_end = state.as_ref().map(|state| state.end).or(self.last_end);
+        state
+    }
+}
+
+fn snapshot(log: &Log) -> LogState {
+    LogState {
+        end: log.appended(),
+        start: log.start(),
+        epochs: log.with_epochs(|epochs| epochs.entries().iter().map(|entry| (entry.epoch, entry.start)).collect()),
+        producers: log.producer_snapshot().into(),
+    }
 }

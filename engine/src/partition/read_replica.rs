@@ -1,113 +1,117 @@
-//! Copies of a partition (`replication::copies`): what its leader does for read replicas, and what a read replica does for consumers.
+//! Read replicas: brokers that follow a partition without being assigned to it, to serve the consumers in their rack.
 //!
-//! Path: a read replica follows by `follow`, as a replica does; its fetches are answered by `lead`. A consumer of its zone → the leader
-//! names the nearest copy → the read replica serves it, or names the leader.
-//!
-//! Invariant: a consumer gets no error because a copy lacks something: whoever cannot serve it names somebody who may.
+//! A read replica is an ordinary follower that never joins the ISR. The leader redirects a consumer to it. A consumer
+//! never gets an error because a read replica is missing records: it is redirected back to the leader instead.
+
+use std::ops::ControlFlow::{self, Break, Continue};
 
 use sakia_config::TopicSettings;
 use sakia_metadata::image::{TopicImage, WalAck};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Offset};
-use sakia_replication::LeaderState;
 use sakia_replication::copies::{CopyRead, copy_read};
 use tracing::info;
 
-use super::{Partition, Role, clock};
-use crate::partition::messages::{ConsumerReader, ReadResult};
-use crate::replica_manager::ReplicaManager;
+use super::follower::Follower;
+use super::leader::Leader;
+use super::messages::{ConsumerReadResult, ConsumerReader, FetchPartitionData, PartitionRead};
+use super::{Partition, PartitionContext, clock};
 
-impl Partition {
-    /// The copy that a consumer of another zone should read from.
-    pub(crate) fn nearest_copy(
+/// Returns whether read replicas follow a topic. They follow only topics that are uploaded to the remote WAL, because
+/// direct replication would cross zones.
+#[must_use]
+pub fn is_copied(topic: &TopicImage, config: &TopicSettings) -> bool {
+    let replicas = topic.partitions.first().map_or(0, |partition| partition.replicas.len());
+    config.wal_ack == WalAck::Object || (config.wal && replicas > 1)
+}
+
+impl Leader {
+    /// Returns a read replica in `rack` that can serve `fetch_offset`, unless the leader is in that rack itself.
+    pub(super) fn read_replica_in_rack(
         &self,
-        shard: &ReplicaManager,
-        leader: &LeaderState,
+        context: &PartitionContext,
         rack: &str,
-        asked: Offset,
+        fetch_offset: Offset,
     ) -> Option<BrokerId> {
-        if shard.settings.rack.as_deref() == Some(rack) {
+        if context.config.rack.as_deref() == Some(rack) {
             return None;
         }
-        shard.with_image(|image| {
-            let is_near = |broker: BrokerId| {
-                let broker = image.brokers.get(&broker).filter(|broker| broker.is_active());
-                broker.is_some_and(|broker| broker.rack.as_deref() == Some(rack))
+        context.metadata.with_image(|image| {
+            let is_in_rack = |broker: BrokerId| {
+                image
+                    .brokers
+                    .get(&broker)
+                    .is_some_and(|broker| broker.is_active() && broker.rack.as_deref() == Some(rack))
             };
-            self.copies.borrow().nearest(asked, leader.stored(), clock(), is_near)
+            self.read_replicas.nearest(fetch_offset, self.state.stored(), clock(), is_in_rack)
         })
     }
+}
 
-    /// What a read replica answers in the place of records; `None` if its copy has them, or if this is no copy.
-    pub(crate) fn instead_of_copy(
-        &self,
-        shard: &ReplicaManager,
-        row: usize,
-        consumer: &ConsumerReader,
-        asked: Offset,
-    ) -> Option<ReadResult> {
-        shard.settings.wal.copies_kept?;
-        let (served_below, told) = match &*self.role.borrow() {
-            Role::Follower(follower) => (follower.served_below(), follower.told()),
-            Role::Idle | Role::Leader(_) => return None,
-        };
-        let why = match copy_read(asked, (self.log.start(), self.log.stored()), served_below) {
-            CopyRead::Serve => return None,
-            CopyRead::Leader => "not_held",
-            CopyRead::Wait => {
-                let wanted = told.map_or(asked, |told| told.max(asked));
-                if !self.own_copy.borrow_mut().lags(served_below, wanted, clock()) {
-                    return Some(self.empty_row(row));
-                }
-                "behind"
-            }
-        };
-        Some(self.send_to_leader(shard, row, consumer, why))
-    }
-
-    /// Names the leader to a consumer. Those without a zone ask for metadata.
-    pub(crate) fn send_to_leader(
-        &self,
-        shard: &ReplicaManager,
-        row: usize,
-        consumer: &ConsumerReader,
-        why: &'static str,
-    ) -> ReadResult {
-        shard.counters.copies.sent_to_leader.with(&[why]).increment();
-        let instead = self.row_to_leader(shard, row, consumer);
-        instead.unwrap_or_else(|| shard.redirect(&self.key, row, ErrorCode::NotLeaderOrFollower))
-    }
-
-    /// Record bytes came from the leader, up to `end`. Where the copy begins anew instead of taking more and more of them.
-    pub(crate) fn begins_copy_at(&self, shard: &ReplicaManager, bytes: u64, end: Offset) -> Option<Offset> {
-        shard.settings.wal.copies_kept?;
-        let committed = match &*self.role.borrow() {
-            Role::Follower(follower) => follower.told()?,
-            Role::Idle | Role::Leader(_) => return None,
-        };
-        let mut copy = self.own_copy.borrow_mut();
-        if !copy.owes_too_much(bytes, end, committed) {
+impl Follower {
+    /// Accounts for `bytes` of directly replicated records that end at `end`. If a read replica has received too much
+    /// that way, returns the offset at which it restarts its log instead of catching up.
+    pub(super) fn maybe_skip_ahead(&mut self, partition: &Partition, bytes: u64, end: Offset) -> Option<Offset> {
+        let leader_high_watermark = self.state.told().filter(|_| partition.context.is_read_replica())?;
+        if !self.read_replica.owes_too_much(bytes, end, leader_high_watermark) {
             return None;
         }
-        copy.begins_anew();
-        shard.counters.copies.begun_anew.increment();
-        info!(topic = %self.topic, partition = %self.key.partition, from = %self.log.appended(), to = %committed, "a copy leaves out what the bucket does not hold");
-        Some(committed)
+        self.read_replica.begins_anew();
+        partition.context.metrics.copies.begun_anew.increment();
+        info!(
+            topic = %partition.topic,
+            partition = %partition.key.partition,
+            from = %partition.log.appended(),
+            to = %leader_high_watermark,
+            "read replica is skipping records that are not in the remote WAL"
+        );
+        Some(leader_high_watermark)
     }
 
-    /// The leader is not heard, or does not lead any more: what it told is no reason to have consumers wait for more.
-    pub(crate) fn leader_is_silent(&self, shard: &ReplicaManager) {
-        if shard.settings.wal.copies_kept.is_some()
-            && let Role::Follower(follower) = &mut *self.role.borrow_mut()
-        {
-            follower.on_silence();
+    /// Forgets the leader's high watermark on a read replica, so that consumers do not wait for records that may never
+    /// arrive.
+    pub(super) fn on_leader_unavailable(&mut self, partition: &Partition) {
+        if partition.context.is_read_replica() {
+            self.state.on_silence();
         }
     }
 }
 
-/// Whether read replicas hold copies of a topic: of what its leaders put into the bucket. Record bytes would have to cross zones.
-#[must_use]
-pub fn is_copied(topic: &TopicImage, settings: &TopicSettings) -> bool {
-    let replicas = topic.partitions.first().map_or(0, |partition| partition.replicas.len());
-    settings.wal_ack == WalAck::Object || (settings.wal && replicas > 1)
+impl Partition {
+    /// Breaks if this is a read replica that cannot serve `fetch_offset` now.
+    pub(super) fn check_read_replica_has(
+        &self,
+        read: &PartitionRead,
+        consumer: &ConsumerReader,
+        fetch_offset: Offset,
+    ) -> ControlFlow<ConsumerReadResult> {
+        let Some(mut follower) = self.follower_mut().filter(|_| self.context.is_read_replica()) else {
+            return Continue(());
+        };
+        let readable_end = follower.state.served_below();
+        let reason = match copy_read(fetch_offset, (self.log.start(), self.log.stored()), readable_end) {
+            CopyRead::Serve => return Continue(()),
+            CopyRead::Leader => "not_held",
+            CopyRead::Wait => {
+                let target = follower.state.told().map_or(fetch_offset, |committed| committed.max(fetch_offset));
+                if !follower.read_replica.lags(readable_end, target, clock()) {
+                    return Break(self.empty_fetch_data(read.row).into());
+                }
+                "behind"
+            }
+        };
+        Break(self.redirect_from_read_replica(read, consumer, reason).into())
+    }
+
+    /// Sends a consumer back to the leader. One without a rack gets an error that makes it refresh its metadata.
+    pub(super) fn redirect_from_read_replica(
+        &self,
+        read: &PartitionRead,
+        consumer: &ConsumerReader,
+        reason: &'static str,
+    ) -> FetchPartitionData {
+        self.context.metrics.copies.sent_to_leader.with(&[reason]).increment();
+        self.redirect_to_leader(read.row, consumer)
+            .unwrap_or_else(|| self.context.fetch_error(read, ErrorCode::NotLeaderOrFollower))
+    }
 }

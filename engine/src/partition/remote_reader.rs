@@ -111,8 +111,8 @@ pub(crate) trait RemoteReader {
 }
 
 /// The shard's [`RemoteReader`]. The slot stays empty on a broker without tiered storage.
-#[derive(Clone, Default)]
-pub(crate) struct RemoteReaderSlot(Rc<OnceCell<Weak<dyn RemoteReader>>>);
+#[derive(Default)]
+pub(crate) struct RemoteReaderSlot(OnceCell<Weak<dyn RemoteReader>>);
 
 impl RemoteReaderSlot {
     /// Installs the reader. This must happen once, before the first partition is opened.
@@ -139,19 +139,19 @@ impl RemoteReaderSlot {
 
 impl Partition {
     fn remote_reader(&self) -> Option<Rc<dyn RemoteReader>> {
-        self.remote_reader.get()
+        self.context.remote_reader.get()
     }
 
     /// Whether the topic has `remote.storage.enable=true`.
     #[must_use]
     pub fn is_tiered(&self) -> bool {
-        self.settings.borrow().tier
+        self.config.borrow().tier
     }
 
     /// Whether tiered storage has, or may still have, segments of this partition.
     #[must_use]
     pub fn uses_tier(&self) -> bool {
-        self.settings.borrow().uses_tier()
+        self.config.borrow().uses_tier()
     }
 
     /// Prepares for a change of the topic config. If tiering is disabled, the log start offset advances to the local
@@ -160,8 +160,7 @@ impl Partition {
         // A retention pass may still be deleting segments that were not copied, and would finish under the new config.
         self.retention_applied();
         if self.is_tiered() && !next.tier && !self.log.lacks_older() {
-            self.log.advance_start(self.log.local_start());
-            self.waiters.borrow_mut().replicas_changed();
+            self.advance_log_start(self.log.local_start());
         }
         if !self.uses_tier()
             && next.uses_tier()
@@ -174,7 +173,7 @@ impl Partition {
     /// Advances the log start offset if local retention deleted segments that were never copied, which happens with
     /// `remote.log.copy.disable=true`. A log has no holes, so all earlier records are deleted with them.
     pub(crate) fn retention_applied(&self) {
-        let is_read_only = self.is_tiered() && !self.settings.borrow().copies_to_tier();
+        let is_read_only = self.is_tiered() && !self.config.borrow().copies_to_tier();
         let local_start = self.log.local_start();
         if is_read_only
             && !self.log.lacks_older()
@@ -182,8 +181,7 @@ impl Partition {
             && self.is_remote_metadata_loaded()
             && self.copied_end() < Some(local_start)
         {
-            self.log.advance_start(local_start);
-            self.waiters.borrow_mut().replicas_changed();
+            self.advance_log_start(local_start);
         }
     }
 
@@ -221,7 +219,7 @@ impl Partition {
     /// The offset below which retention may delete local segments.
     #[must_use]
     pub(crate) fn may_delete_below(&self) -> Offset {
-        if !self.settings.borrow().copies_to_tier() {
+        if !self.config.borrow().copies_to_tier() {
             return self.high_watermark.get();
         }
         self.confirmed_copied_end().min(self.high_watermark.get()).max(self.log.start())

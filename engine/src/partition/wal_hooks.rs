@@ -14,8 +14,8 @@ use sakia_protocol::ids::PartitionKey;
 use sakia_replication::IndexedSlice;
 
 use super::Partition;
-use crate::partition::messages::ReadResult;
-use crate::partition::remote_reader::ReadBounds;
+use super::messages::{ConsumerReadResult, FetchPartitionData};
+use super::remote_reader::ReadBounds;
 
 /// The future that [`WalWriter::commit_log_start`] returns.
 pub(crate) type LogStartCommit = Pin<Box<dyn Future<Output = Result<(), ErrorCode>>>>;
@@ -29,9 +29,6 @@ pub(crate) trait WalWriter {
 
     /// Opens a WAL epoch in the background while replicas still acknowledge writes (R19).
     fn open_epoch(self: Rc<Self>, partition: &Rc<Partition>, record: Box<PartitionImage>);
-
-    /// Starts uploading the records that the WAL epoch is missing and that are no longer in memory.
-    fn upload_from_disk(self: Rc<Self>, partition: &Rc<Partition>);
 
     /// Records the log start offset in the cluster metadata, so that recovery does not restore deleted records (R17).
     fn commit_log_start(self: Rc<Self>, partition: &Rc<Partition>) -> LogStartCommit;
@@ -52,7 +49,7 @@ pub(crate) trait BackfillReader {
     fn start_backfill(self: Rc<Self>, partition: &Rc<Partition>);
 
     /// Serves a consumer from records that have not been restored yet. Never waits.
-    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, wanted: ReadBounds) -> ReadResult;
+    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, bounds: ReadBounds) -> ConsumerReadResult;
 }
 
 /// Recovers a new leader's log from the remote WAL before the leader accepts writes.
@@ -95,12 +92,6 @@ impl WalHooks {
         }
     }
 
-    pub(crate) fn upload_from_disk(&self, partition: &Rc<Partition>) {
-        if let Some(writer) = upgrade(&self.writer) {
-            writer.upload_from_disk(partition);
-        }
-    }
-
     pub(crate) async fn commit_log_start(&self, partition: &Rc<Partition>) -> Result<(), ErrorCode> {
         let writer = upgrade(&self.writer).ok_or(ErrorCode::NotLeaderOrFollower)?;
         writer.commit_log_start(partition).await
@@ -130,10 +121,15 @@ impl WalHooks {
         }
     }
 
-    pub(crate) fn read_backfill(&self, partition: &Rc<Partition>, row: usize, wanted: ReadBounds) -> ReadResult {
+    pub(crate) fn read_backfill(
+        &self,
+        partition: &Rc<Partition>,
+        row: usize,
+        bounds: ReadBounds,
+    ) -> ConsumerReadResult {
         match upgrade(&self.backfill) {
-            Some(backfill) => backfill.read_backfill(partition, row, wanted),
-            None => ReadResult::error(row, ErrorCode::NotLeaderOrFollower),
+            Some(backfill) => backfill.read_backfill(partition, row, bounds),
+            None => FetchPartitionData::error(row, ErrorCode::NotLeaderOrFollower).into(),
         }
     }
 

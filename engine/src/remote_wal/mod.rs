@@ -13,5 +13,6 @@ mod service;
 mod slice_reader;
 mod tiered_view;
 mod unclean_recovery;
+pub(crate) mod upload_queue;
 
 pub use service::RemoteWal;

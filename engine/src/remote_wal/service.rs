@@ -20,12 +20,12 @@ use super::messages::{CombinerMessage, RemoteWalMessage};
 use super::metadata_topic::writer;
 use super::metrics::RemoteWalMetrics;
 use super::object_ack::backfill::Backfill;
-use super::object_ack::{backfill, disk_upload, log_start, recovery};
+use super::object_ack::{backfill, log_start, recovery};
 use super::slice_reader::SliceReader;
 use super::tiered_view::TieredView;
 use super::unclean_recovery;
 use crate::partition::Partition;
-use crate::partition::messages::ReadResult;
+use crate::partition::messages::ConsumerReadResult;
 use crate::partition::remote_reader::ReadBounds;
 use crate::partition::wal_hooks::{BackfillReader, LeaderRecoveryHandler, LogStartCommit, WalWriter};
 use crate::replica_manager::ReplicaManager;
@@ -83,7 +83,7 @@ impl RemoteWal {
             shards,
             metrics,
         });
-        service.replicas.wal_hooks.install(&service);
+        service.replicas.context().wal_hooks.install(&service);
         service
     }
 
@@ -95,14 +95,14 @@ impl RemoteWal {
                 replicas.note_write_traffic();
                 for slice in slices {
                     if let Some(partition) = replicas.partition(&slice.key) {
-                        partition.published(replicas, &slice);
+                        partition.on_slice_published(&slice);
                     }
                 }
             }
             RemoteWalMessage::Returned(ranges) => {
                 for range in ranges {
                     if let Some(partition) = replicas.partition(&range.key) {
-                        partition.returned(&range);
+                        partition.on_upload_failed(&range);
                     }
                 }
             }
@@ -147,10 +147,6 @@ impl WalWriter for RemoteWal {
         recovery::open_epoch_while_leading(self, partition.clone(), record);
     }
 
-    fn upload_from_disk(self: Rc<Self>, partition: &Rc<Partition>) {
-        disk_upload::start(self, partition.clone());
-    }
-
     fn commit_log_start(self: Rc<Self>, partition: &Rc<Partition>) -> LogStartCommit {
         Box::pin(log_start::commit(self, partition.clone()))
     }
@@ -173,7 +169,7 @@ impl BackfillReader for RemoteWal {
         backfill::start(self, partition.clone());
     }
 
-    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, wanted: ReadBounds) -> ReadResult {
+    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, wanted: ReadBounds) -> ConsumerReadResult {
         backfill::read(&self, partition, row, wanted)
     }
 }

@@ -16,13 +16,13 @@ use sakia_remote::continuation::PlacedSlice;
 use sakia_remote::history::Hole;
 use sakia_remote::object::SliceHeader;
 
-use crate::partition::Partition;
-use crate::partition::recovery::{RecoveredAppendError, WRITE_POLL_INTERVAL};
+use crate::partition::recovery::WRITE_POLL_INTERVAL;
+use crate::partition::{Partition, ReplicationError};
 use crate::remote_wal::messages::{CombinerMessage, SliceError};
 use crate::remote_wal::recovery::WalReadError;
 
 /// The most slices that a shard is reading or has read without appending them yet. A slice holds at most
-/// `LEND_BYTES_MAX` bytes plus one batch.
+/// `UPLOAD_RANGE_BYTES_MAX` bytes plus one batch.
 const MAX_SLICES_IN_FLIGHT: usize = 64;
 
 /// The most slices that one partition reads ahead.
@@ -45,7 +45,7 @@ pub(super) enum WalRecoveryError {
     #[error(transparent)]
     Log(#[from] LogError),
     #[error(transparent)]
-    Append(#[from] RecoveredAppendError),
+    Append(#[from] ReplicationError),
     #[error("the controller rejected the WAL epoch: {}", .0.name())]
     EpochRejected(ErrorCode),
     #[error("a WAL checkpoint is corrupt: {0}")]
@@ -144,14 +144,14 @@ async fn append_slice(
     header: &SliceHeader,
     check: &impl Fn() -> Result<(), WalRecoveryError>,
 ) -> Result<(), WalRecoveryError> {
-    partition.counters().wal_bytes_in.add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
+    partition.metrics().wal_bytes_in.add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
     loop {
         check()?;
         if partition.log().appended() >= header.next {
             return Ok(());
         }
         match partition.append_recovered(bytes, header.leader_epoch) {
-            Err(RecoveredAppendError::Log(LogError::Busy(_))) => sleep(WRITE_POLL_INTERVAL).await,
+            Err(ReplicationError::Log(LogError::Busy(_))) => sleep(WRITE_POLL_INTERVAL).await,
             result => result?,
         }
     }

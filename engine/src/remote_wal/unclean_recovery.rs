@@ -28,13 +28,13 @@ pub(super) fn is_needed(wal: &RemoteWal, partition: &Partition, record: &Partiti
     record.recovery == LeaderRecovery::Recovering
         && record.wal_ack == WalAck::Replica
         && recovered_epoch() != Some(record.leader_epoch)
-        && partition.uploads(&wal.replicas, record.replicas.len())
+        && partition.is_upload_enabled(record.replicas.len())
 }
 
 /// Starts unclean recovery. The partition is reconciled again when recovery ends, whether or not it succeeded.
 pub(super) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<PartitionImage>) {
     let state = wal.state_or_default(&partition);
-    partition.begin_recovery(&wal.replicas);
+    partition.begin_recovery();
     spawn(Class::Foreground, async move {
         let from = partition.log().appended();
         let result = recover(&wal, &partition, &record).await;
@@ -52,7 +52,7 @@ pub(super) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<Pa
         }
         state.recovered_epoch.set(Some(record.leader_epoch));
         partition.end_recovery();
-        wal.replicas.look_again(partition.key());
+        wal.replicas.request_reconcile(partition.key());
     })
     .detach();
 }
@@ -67,7 +67,7 @@ async fn recover(wal: &RemoteWal, partition: &Partition, record: &PartitionImage
         let check = || {
             if now() >= deadline {
                 Err(WalRecoveryError::TimedOut)
-            } else if wal.replicas.leads(&partition.key(), record.leader_epoch) {
+            } else if wal.replicas.is_assigned_leader(&partition.key(), record.leader_epoch) {
                 Ok(())
             } else {
                 Err(WalRecoveryError::NotLeader)

@@ -127,7 +127,7 @@ fn warn_if_unreachable(peer: &Peer, ended: &SessionEnd, since: Moment) -> Option
 
 /// Creates a client that connects on its first request. Returns `None` if the leader's address is unknown.
 fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<Peer>> {
-    let (_, host, port, _) = replicas.addresses_of(vec![fetcher.leader]).pop()?;
+    let (_, host, port, _) = replicas.metadata().endpoints(vec![fetcher.leader]).pop()?;
     let client_id = format!("sakia-replica-{}", replicas.settings.node_id);
     let address = PeerAddress { host, port, client_id, answer_bytes_max: PEER_ANSWER_BYTES_MAX };
     Some(Rc::new(Peer::new(address, Class::Foreground).counted(fetcher.sent_bytes.clone())))
@@ -259,7 +259,7 @@ fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: 
     for entry in entries.values_mut() {
         entry.backoff_until = entry.backoff_until.filter(|until| at < *until);
     }
-    let Some(replica_epoch) = replicas.registration() else { return Sent::Nothing };
+    let Some(replica_epoch) = replicas.metadata().broker_epoch() else { return Sent::Nothing };
     if entries.values().all(|entry| entry.backoff_until.is_some()) {
         return Sent::Nothing;
     }
@@ -279,7 +279,9 @@ fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: 
     }
     fetcher.fetches.set(fetcher.fetches.get() + 1);
     let place = FetchPlace { session: fetcher.sessions.get(), number: fetcher.fetches.get() };
-    let wants = if replicas.can_read_objects(fetcher.bucket.get()) { Wants::References } else { Wants::Bytes };
+    let uploads = &replicas.context().uploads;
+    let is_bucket_readable = fetcher.bucket.get().is_none_or(|bucket| uploads.bucket.is_usable(bucket, now()));
+    let wants = if uploads.is_enabled() && is_bucket_readable { Wants::References } else { Wants::Bytes };
     let request = FetchRequest {
         max_wait_ms: i32::try_from(settings.fetch_wait_max.as_millis()).unwrap_or(i32::MAX),
         min_bytes: 1,

@@ -1,101 +1,97 @@
-//! Publishes the gauges of a shard's partitions, periodically and after role changes.
+//! Publishes the gauges that describe a shard's partitions.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use sakia_protocol::ids::{PartitionIndex, PartitionKey};
 
+use super::ReplicaManager;
 use crate::metrics::number;
 use crate::partition::Partition;
-use crate::partition::metrics::LedFigures;
-use crate::replica_manager::ReplicaManager;
+use crate::partition::metrics::{LedFigures, PartitionFigures};
 
 impl ReplicaManager {
-    /// Updates all gauges of this shard's partitions.
+    /// Publishes all gauges. The server calls this periodically.
     pub(crate) fn publish_metrics(&self) {
-        self.show_roles();
-        self.show_work();
-    }
-
-    /// Returns whether the shard is stopping or transferring its leaderships.
-    pub(crate) fn is_shutting_down(&self) -> bool {
-        self.stopping.get() || self.handing_over.get() > 0
-    }
-
-    pub(crate) fn show_roles(&self) {
-        let partitions = self.partitions.borrow();
-        let shard = self.id.index().to_string();
-        let count = |is_so: &dyn Fn(&Partition) -> bool| {
-            number(partitions.values().filter(|partition| is_so(partition)).count())
-        };
-        let shown = &self.counters.replicas;
-        shown.partitions.with(&[&shard]).set(number(partitions.len()));
-        shown.leaders.with(&[&shard]).set(count(&|partition| partition.is_leader()));
-        shown.under_replicated.with(&[&shard]).set(count(&|partition| partition.is_under_replicated()));
-        shown.under_min_isr.with(&[&shard]).set(count(&|partition| partition.spare_replicas().is_some_and(|n| n < 0)));
-        shown.at_min_isr.with(&[&shard]).set(count(&|partition| partition.spare_replicas() == Some(0)));
-        let unavailable = count(&|partition| partition.log().is_offline() || partition.is_recovering());
-        let unopened = self.pending.count_failed(|key| !partitions.contains_key(key));
-        shown.offline.with(&[&shard]).set(unavailable + number(unopened));
-    }
-
-    fn show_work(&self) {
-        let partitions = self.partitions.borrow();
-        let shard = self.id.index().to_string();
-        let lag = partitions.values().map(|partition| partition.lag()).max().unwrap_or(0);
-        self.counters.replicas.max_lag.with(&[&shard]).set(lag);
+        self.publish_role_gauges();
+        let (partitions, metrics) = (self.partitions.borrow(), &self.counters.replicas);
+        let max_lag = partitions.values().map(|partition| partition.lag()).max().unwrap_or(0);
+        metrics.max_lag.with(&[&self.id.index().to_string()]).set(max_lag);
         if self.id.index() == 0 {
-            let has_failed = self.folder.has_failed.load(Ordering::Relaxed);
-            self.counters.replicas.offline_folders.set(i64::from(has_failed));
+            metrics.offline_folders.set(i64::from(self.log_dir.has_failed.load(Ordering::Relaxed)));
         }
-        let single = &self.counters.replicas.single;
         if self.settings.partition_series {
             for partition in partitions.values() {
-                let number = partition.key().partition.to_string();
-                single.set(partition.topic(), &number, &partition.figures());
-                single.set_led(partition.topic(), &number, led(partition));
+                let label = partition.key().partition.to_string();
+                metrics.single.set(partition.topic(), &label, &log_stats(partition));
+                metrics.single.set_led(partition.topic(), &label, leader_stats(partition));
             }
             return;
         }
         let mut topics: BTreeMap<&str, (i64, LedFigures)> = BTreeMap::new();
         for partition in partitions.values() {
-            let (bytes, of_topic) = topics.entry(partition.topic()).or_default();
+            let (bytes, stats) = topics.entry(partition.topic()).or_default();
             *bytes = bytes.saturating_add_unsigned(partition.log().bytes());
-            of_topic.add(led(partition));
+            stats.add(leader_stats(partition));
         }
-        let together = self.together();
-        for (topic, (bytes, of_topic)) in topics {
-            single.set_bytes(topic, &together, bytes);
-            single.set_led(topic, &together, of_topic);
+        let label = self.aggregate_label();
+        for (topic, (bytes, stats)) in topics {
+            metrics.single.set_bytes(topic, &label, bytes);
+            metrics.single.set_led(topic, &label, stats);
         }
     }
 
-    /// Stands for all partitions of a topic on this shard, where single ones are not shown.
-    fn together(&self) -> String {
-        format!("shard-{}", self.id.index())
+    /// Publishes the gauges that change with roles. This also runs after each reconciliation.
+    pub(super) fn publish_role_gauges(&self) {
+        let (partitions, metrics) = (self.partitions.borrow(), &self.counters.replicas);
+        let (mut leaders, mut totals) = (0, LedFigures::default());
+        let mut offline = self.reconcile_queue.count_failed(|key| !partitions.contains_key(key));
+        for partition in partitions.values() {
+            leaders += i64::from(partition.is_leader());
+            totals.add(leader_stats(partition));
+            offline += usize::from(partition.log().is_offline() || partition.is_recovering());
+        }
+        let shard = self.id.index().to_string();
+        metrics.partitions.with(&[&shard]).set(number(partitions.len()));
+        metrics.leaders.with(&[&shard]).set(leaders);
+        metrics.under_replicated.with(&[&shard]).set(totals.under_replicated);
+        metrics.under_min_isr.with(&[&shard]).set(totals.under_min_isr);
+        metrics.at_min_isr.with(&[&shard]).set(totals.at_min_isr);
+        metrics.offline.with(&[&shard]).set(number(offline));
     }
 
-    /// A partition is gone from here.
-    pub(crate) fn hide(&self, partition: &Partition) {
-        let (key, single) = (partition.key(), &self.counters.replicas.single);
-        single.remove(partition.topic(), &key.partition.to_string());
+    /// Removes the series of a removed partition, and those of its topic if it was the last one on this shard.
+    pub(super) fn remove_gauges(&self, partition: &Partition) {
+        let (key, gauges) = (partition.key(), &self.counters.replicas.single);
+        gauges.remove(partition.topic(), &key.partition.to_string());
         let first = PartitionKey { partition: PartitionIndex::new(0), ..key };
-        if self.partitions.borrow().range(first..).next().is_none_or(|(left, _)| left.topic_id != key.topic_id) {
-            single.remove(partition.topic(), &self.together());
+        if self.partitions.borrow().range(first..).next().is_none_or(|(next, _)| next.topic_id != key.topic_id) {
+            gauges.remove(partition.topic(), &self.aggregate_label());
         }
+    }
+
+    /// Returns the `partition` label for the sum of a topic's partitions on this shard.
+    fn aggregate_label(&self) -> String {
+        format!("shard-{}", self.id.index())
     }
 }
 
-/// What is shown of a partition that is led here.
-fn led(partition: &Partition) -> LedFigures {
-    if !partition.is_leader() {
-        return LedFigures::default();
+fn log_stats(partition: &Partition) -> PartitionFigures {
+    let log = partition.log();
+    PartitionFigures {
+        bytes: i64::try_from(log.bytes()).unwrap_or(i64::MAX),
+        segments: number(log.segments()),
+        start: log.start().get(),
+        end: log.stored().get(),
     }
-    let spare = partition.spare_replicas();
-    LedFigures {
-        replicas: number(partition.follower_count() + 1),
-        at_min_isr: i64::from(spare == Some(0)),
-        under_min_isr: i64::from(spare.is_some_and(|spare| spare < 0)),
-        under_replicated: i64::from(partition.is_under_replicated()),
-    }
+}
+
+/// Returns zeros for a partition that is not led here.
+fn leader_stats(partition: &Partition) -> LedFigures {
+    partition.replication_status().map_or_else(LedFigures::default, |status| LedFigures {
+        replicas: number(status.replicas),
+        at_min_isr: i64::from(status.spare_replicas == Some(0)),
+        under_min_isr: i64::from(status.spare_replicas.is_some_and(|spare| spare < 0)),
+        under_replicated: i64::from(status.in_sync_replicas < status.replicas),
+    })
 }

@@ -1,15 +1,11 @@
-//! ISR changes on their way to the controller, and the controller's word on its way back to the partition.
+//! Sends the leaders' proposals to the controller in AlterPartition requests, and returns the outcomes to them.
 //!
-//! Path: a leader's `propose` → everything proposed in one turn together → the control shard → AlterPartition → the code of
-//! each → `proposal_answered`. What was accepted shows as a metadata event, and only that ends it (R11).
-//!
-//! Bound: as many proposals as partitions led here, a few each (`PENDING_ISR_MAX`).
+//! `partition::isr` decides when to expand or shrink an ISR. Leadership transfers and ack mode switches take the same
+//! path.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use sakia_io::sync::notify::Wake;
 use sakia_io::{Class, oneshot, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::PartitionKey;
@@ -17,37 +13,36 @@ use sakia_replication::IsrProposal;
 
 use super::ReplicaManager;
 use crate::cluster::messages::ControlMessage;
-use crate::partition::Partition;
+use crate::partition::ProposalOutcome;
 
-/// Proposals of the present turn.
-#[derive(Default)]
-pub struct Proposals {
-    waiting: RefCell<Vec<(Rc<Partition>, IsrProposal)>>,
-    wake: Wake,
-}
+impl ReplicaManager {
+    /// Sends all queued proposals as one batch, without waiting for the response to the previous batch.
+    pub(super) async fn run_isr_proposal_loop(self: Rc<Self>) {
+        loop {
+            let proposals = self.context.isr_proposals.drain().await;
+            spawn(Class::Foreground, self.clone().alter_partitions(proposals)).detach();
+        }
+    }
 
-impl Proposals {
-    pub(crate) fn add(&self, partition: Rc<Partition>, proposal: IsrProposal) {
-        self.waiting.borrow_mut().push((partition, proposal));
-        self.wake.wake();
+    async fn alter_partitions(self: Rc<Self>, proposals: Vec<(PartitionKey, IsrProposal)>) {
+        let (reply, response) = oneshot();
+        let message = ControlMessage::AlterPartition { proposals: proposals.clone(), reply };
+        let codes: BTreeMap<PartitionKey, ErrorCode> = match self.control.send(message).await {
+            Ok(()) => response.await.unwrap_or_default().into_iter().collect(),
+            Err(_) => BTreeMap::new(),
+        };
+        for (key, proposal) in proposals {
+            if let Some(partition) = self.partition(&key) {
+                partition.on_proposal_outcome(&proposal, outcome(codes.get(&key).copied()));
+            }
+        }
     }
 }
 
-/// What is known of a proposal.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
-    /// It was taken: the metadata will show it.
-    Taken,
-    /// It was refused and will never be applied.
-    Refused(ErrorCode),
-    /// Nobody knows: it may have been applied, or still be. It is sent again.
-    Unknown,
-}
-
-/// Reads the controller's code. Pure.
-fn verdict(code: Option<ErrorCode>) -> Verdict {
+/// Classifies the controller's error code for one proposal. `None` means that there was no response.
+fn outcome(code: Option<ErrorCode>) -> ProposalOutcome {
     match code {
-        Some(ErrorCode::None) => Verdict::Taken,
+        Some(ErrorCode::None) => ProposalOutcome::Accepted,
         Some(
             code @ (ErrorCode::FencedLeaderEpoch
             | ErrorCode::InvalidUpdateVersion
@@ -56,37 +51,10 @@ fn verdict(code: Option<ErrorCode>) -> Verdict {
             | ErrorCode::StaleBrokerEpoch
             | ErrorCode::UnknownTopicId
             | ErrorCode::UnknownTopicOrPartition
-            // The control shard has no registration: nothing was sent.
+            // This broker is not registered, so the request was never sent.
             | ErrorCode::BrokerIdNotRegistered),
-        ) => Verdict::Refused(code),
-        _ => Verdict::Unknown,
-    }
-}
-
-impl ReplicaManager {
-    /// Sends what partitions propose, for ever.
-    pub(crate) async fn propose(self: Rc<Self>) {
-        loop {
-            self.proposals.wake.wait().await;
-            let proposed = self.proposals.waiting.take();
-            if !proposed.is_empty() {
-                spawn(Class::Foreground, self.clone().ask_controller(proposed)).detach();
-            }
-        }
-    }
-
-    async fn ask_controller(self: Rc<Self>, proposed: Vec<(Rc<Partition>, IsrProposal)>) {
-        let proposals = proposed.iter().map(|(partition, proposal)| (partition.key(), proposal.clone()));
-        let (reply, answer) = oneshot();
-        let message = ControlMessage::AlterPartition { proposals: proposals.collect(), reply };
-        let codes: BTreeMap<PartitionKey, ErrorCode> = match self.control.send(message).await {
-            Ok(()) => answer.await.unwrap_or_default().into_iter().collect(),
-            Err(_) => BTreeMap::new(),
-        };
-        for (partition, proposal) in proposed {
-            let verdict = verdict(codes.get(&partition.key()).copied());
-            partition.proposal_answered(&self, &proposal, verdict);
-        }
+        ) => ProposalOutcome::Rejected(code),
+        _ => ProposalOutcome::Unknown,
     }
 }
 
@@ -95,10 +63,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_can_never_be_applied_counts_as_refused() {
-        assert_eq!(verdict(Some(ErrorCode::None)), Verdict::Taken);
+    fn proposal_counts_as_rejected_only_if_it_can_never_be_applied() {
+        assert_eq!(outcome(Some(ErrorCode::None)), ProposalOutcome::Accepted);
         for code in [ErrorCode::InvalidUpdateVersion, ErrorCode::IneligibleReplica, ErrorCode::FencedLeaderEpoch] {
-            assert_eq!(verdict(Some(code)), Verdict::Refused(code));
+            assert_eq!(outcome(Some(code)), ProposalOutcome::Rejected(code));
         }
         for code in [
             None,
@@ -107,7 +75,7 @@ mod tests {
             Some(ErrorCode::NotController),
             Some(ErrorCode::UnknownServerError),
         ] {
-            assert_eq!(verdict(code), Verdict::Unknown, "{code:?}");
+            assert_eq!(outcome(code), ProposalOutcome::Unknown, "{code:?}");
         }
     }
 }

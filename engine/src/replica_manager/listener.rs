@@ -38,15 +38,15 @@ pub trait ReplicaListener {
 
 /// The listeners of a shard. They are held weakly, because each of them holds the replica manager.
 #[derive(Default)]
-pub(crate) struct Listeners(RefCell<Vec<Weak<dyn ReplicaListener>>>);
+pub(super) struct Listeners(RefCell<Vec<Weak<dyn ReplicaListener>>>);
 
 impl Listeners {
-    pub(crate) fn add(&self, listener: Weak<dyn ReplicaListener>) {
+    pub(super) fn add(&self, listener: Weak<dyn ReplicaListener>) {
         self.0.borrow_mut().push(listener);
     }
 
     /// Calls every listener in registration order. A listener must not register another one.
-    pub(crate) fn notify(&self, call: impl Fn(Rc<dyn ReplicaListener>)) {
+    pub(super) fn notify(&self, call: impl Fn(Rc<dyn ReplicaListener>)) {
         self.0.borrow().iter().filter_map(Weak::upgrade).for_each(call);
     }
 }

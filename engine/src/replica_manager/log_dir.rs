@@ -1,8 +1,7 @@
-//! Folders of partitions: from what the data folder says of a log to the open partition, and to its deletion.
+//! Opens and deletes partition directories.
 //!
-//! Path: `reconcile` finds a partition that belongs here → `open` → its log with what the last run left; it belongs here no longer → `remove`.
-//!
-//! Invariant: what the data folder said at the start is believed only of the log that it was said of: a name may have had another topic.
+//! Directories and checkpoint entries are named after the topic, and a name may have belonged to a different topic id
+//! before. What was read from the log directory at startup is therefore applied only to the log that it describes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,34 +18,33 @@ use sakia_protocol::ids::{Offset, PartitionKey};
 use tracing::{info, warn};
 
 use super::ReplicaManager;
+use super::messages::ReplicaMessage;
 use crate::partition::Partition;
-use crate::replica_manager::messages::ReplicaMessage;
 
-/// What is wrong with a tiered topic on a broker without the slow store.
-const NO_TIER: &str =
+const TIERED_STORAGE_DISABLED: &str =
     "the topic is tiered: set remote.log.storage.system.enable=true and remote.log.storage.url on this broker";
 
-/// What the data folder said at start, and what its owners tell each other of it.
+/// The contents of the log directory at startup, and the state that all threads share about it.
 #[derive(Clone)]
 pub struct FolderState {
-    /// The folder.
+    /// The path of the log directory.
     pub path: PathBuf,
-    /// How each partition that has a folder is opened.
+    /// How to recover each partition directory that existed at startup.
     pub partitions: Arc<BTreeMap<PartitionFolder, Opening>>,
-    /// A write or sync in the folder has failed.
+    /// Set when a write or sync in the directory has failed.
     pub has_failed: Arc<AtomicBool>,
-    /// From this broker epoch on the controller knows that logs may lack what they held (R3).
+    /// The first broker epoch in which the controller knows that logs may have lost records (R3).
     pub unclean_from: Arc<AtomicI64>,
-    /// Folders of partitions that were deleted so far, and how many of these the checkpoint files hold no row of any more.
+    /// The number of partition directories that have been deleted.
     pub deleted: Arc<AtomicU64>,
-    /// See `deleted`.
+    /// How many of the `deleted` directories no longer have entries in the checkpoint files.
     pub forgotten: Arc<AtomicU64>,
-    /// Folders that an earlier run had set aside.
+    /// The directories that an earlier process marked as stray.
     pub strays: Arc<[StrayFolder]>,
 }
 
 impl FolderState {
-    /// A folder that said nothing of any partition.
+    /// Returns the state of a log directory without partitions.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
         Self {
@@ -54,148 +52,133 @@ impl FolderState {
             partitions: Arc::default(),
             has_failed: Arc::default(),
             unclean_from: Arc::new(AtomicI64::new(i64::MAX)),
-            // The files of the last run may hold rows of folders that are gone.
+            // The checkpoint files of the previous process may have entries for directories that no longer exist.
             deleted: Arc::new(AtomicU64::new(1)),
             forgotten: Arc::default(),
             strays: Arc::default(),
         }
     }
-}
 
-impl ReplicaManager {
-    /// The partition, opened if it is not; `None` if its topic went meanwhile.
-    pub(crate) async fn open(self: &Rc<Self>, key: PartitionKey) -> Result<Option<Rc<Partition>>, LogError> {
-        let topic = self.with_image(|image| image.topic(&key.topic_id).cloned());
-        let Some(topic) = topic else { return Ok(None) };
-        if topic.is_tiered() && !self.remote_reader.is_set() {
-            // Without the slow store the log would seem to start where this disk begins, and be taken for that by whoever leads later.
-            let (file, what) = (self.folder.path.join(&topic.name), NO_TIER.to_owned());
-            return Err(LogError::Unreadable { file, what });
-        }
-        let settings = self.topic_settings(&topic);
-        if let Some(partition) = self.partition(&key) {
-            partition.set_settings(self, settings);
-            self.listeners.notify(|listener| listener.on_config_applied(&partition));
-            return Ok(Some(partition));
-        }
-        let folder = PartitionFolder { topic: topic.name.clone(), partition: key.partition };
-        let (log, opening) = self.open_log(&folder, key, &settings).await?;
-        let high_watermark = opening.and_then(|opening| opening.high_watermark).unwrap_or(Offset::ZERO);
-        let partition = Partition::new(self, key, &topic.name, settings, log, high_watermark);
-        self.partitions.borrow_mut().insert(key, partition.clone());
-        self.listeners.notify(|listener| listener.on_partition_added(&partition));
-        if opening.is_none() {
-            self.overwrite_last_owner(&folder).await?;
-        }
-        Ok(Some(partition))
-    }
-
-    /// Opens a log; also what the data folder said of it, if it said anything. A folder that an earlier topic of the same name
-    /// left is set aside first; one that was set aside and is this topic's after all is taken back. What the data folder said
-    /// at the start is true only for the log that it was said of.
-    async fn open_log(
-        self: &Rc<Self>,
-        folder: &PartitionFolder,
-        key: PartitionKey,
-        settings: &TopicSettings,
-    ) -> Result<(Log, Option<Opening>), LogError> {
-        let path = self.folder.path.join(folder.name());
-        let failed = |why| LogError::at_opening(&path, &why);
-        let opening = match topic_of(&path).await.map_err(failed)? {
-            Some(found) if found == key.topic_id => Some(self.opening(folder, key)),
-            Some(found) => {
-                self.wait_for_release(PartitionKey { topic_id: found, ..key }).await?;
-                // Whoever deleted that topic here has deleted its folder too; else it was deleted behind this broker's back.
-                if topic_of(&path).await.map_err(failed)?.is_some() {
-                    warn!(folder = %path.display(), topic = %found, "setting aside what an earlier topic of this name left");
-                    set_aside(&self.folder.path, folder, wall_clock_ms()).await.map_err(failed)?;
-                    self.folder.deleted.fetch_add(1, Ordering::AcqRel);
-                }
-                None
-            }
-            None => {
-                self.take_back(folder, key).await.map_err(failed)?;
-                None
-            }
-        };
-        let log = Log::open(
-            &path,
-            &folder.topic,
-            key,
-            self.log_settings(settings),
-            self.arena.clone(),
-            opening.unwrap_or_default(),
-        )
-        .await?;
-        Ok((log, opening))
-    }
-
-    /// What the data folder says of a log. It is held to it only while the controller counts on it.
-    fn opening(&self, folder: &PartitionFolder, key: PartitionKey) -> Opening {
-        let opening = self.folder.partitions.get(folder).copied().unwrap_or_default();
-        let unclean_from = self.folder.unclean_from.load(Ordering::Acquire);
-        let is_believed = self.registration().is_some_and(|own| own.get() < unclean_from);
-        Opening { is_counted_on: is_believed && self.may_be_elected(&key), ..opening }
-    }
-
-    /// The checkpoint files name partitions, not topics: before a log takes a role, what they say under its name must not be of
-    /// an earlier owner of that name, or the next start would believe it of this log.
-    async fn overwrite_last_owner(&self, folder: &PartitionFolder) -> Result<(), LogError> {
-        let deleted = self.folder.deleted.load(Ordering::Acquire);
-        let may_be_named =
-            self.folder.forgotten.load(Ordering::Acquire) < deleted || self.folder.partitions.contains_key(folder);
-        if may_be_named && !self.write_checkpoint().await { Err(LogError::Closed) } else { Ok(()) }
-    }
-
-    /// The cluster did not know this topic once, and knows it again: its controller had been restored from an old copy.
-    async fn take_back(&self, folder: &PartitionFolder, key: PartitionKey) -> io::Result<()> {
-        for stray in self.folder.strays.iter().filter(|stray| stray.was(folder)) {
-            if topic_of(&self.folder.path.join(&stray.name)).await? == Some(key.topic_id) {
-                warn!(folder = stray.name, "the cluster knows this topic again, taking its folder back");
-                return take_back(&self.folder.path, stray, folder).await;
+    /// Restores a stray directory whose topic exists again, which happens after the controller was restored from an
+    /// outdated backup.
+    async fn restore_stray(&self, dir: &PartitionFolder, key: PartitionKey) -> io::Result<()> {
+        for stray in self.strays.iter().filter(|stray| stray.was(dir)) {
+            if topic_of(&self.path.join(&stray.name)).await? == Some(key.topic_id) {
+                warn!(dir = stray.name, "restoring a stray partition directory because its topic exists again");
+                return take_back(&self.path, stray, dir).await;
             }
         }
         Ok(())
     }
 
-    /// Waits until the owner of an earlier topic's partition, here or on another shard, has let its folder go. Its removal was
-    /// told before the topic that is opened here, and waits for an opening of that earlier partition at most: so a chain of
-    /// waits leads to ever earlier topics, and ends.
+    /// Returns whether the checkpoint files may have an entry that an earlier topic left under this directory's name.
+    fn may_have_stale_checkpoint(&self, dir: &PartitionFolder) -> bool {
+        let deleted = self.deleted.load(Ordering::Acquire);
+        self.forgotten.load(Ordering::Acquire) < deleted || self.partitions.contains_key(dir)
+    }
+}
+
+impl ReplicaManager {
+    /// Returns a partition with its current config, and opens its log if necessary. Returns `None` if the topic no longer
+    /// exists.
+    pub(super) async fn open_partition(self: &Rc<Self>, key: PartitionKey) -> Result<Option<Rc<Partition>>, LogError> {
+        let Some(topic) = self.with_image(|image| image.topic(&key.topic_id).cloned()) else { return Ok(None) };
+        if topic.is_tiered() && !self.context.remote_reader.is_set() {
+            // The log would appear to start at its first local segment, and later leaders would adopt that offset.
+            let (file, what) = (self.log_dir.path.join(&topic.name), TIERED_STORAGE_DISABLED.to_owned());
+            return Err(LogError::Unreadable { file, what });
+        }
+        let config = self.metadata().topic_config(&topic);
+        if let Some(partition) = self.partition(&key) {
+            partition.update_config(config);
+            self.listeners.notify(|listener| listener.on_config_applied(&partition));
+            return Ok(Some(partition));
+        }
+        let dir = PartitionFolder { topic: topic.name.clone(), partition: key.partition };
+        let (log, recovery_info) = self.open_log(&dir, key, &config).await?;
+        let high_watermark = recovery_info.and_then(|info| info.high_watermark).unwrap_or(Offset::ZERO);
+        let partition = Partition::new(self.context.clone(), key, &topic.name, config, log, high_watermark);
+        self.partitions.borrow_mut().insert(key, partition.clone());
+        self.listeners.notify(|listener| listener.on_partition_added(&partition));
+        // A stale checkpoint entry must be overwritten before the log takes a role, or the next startup would apply it.
+        if recovery_info.is_none() && self.log_dir.may_have_stale_checkpoint(&dir) && !self.write_checkpoint().await {
+            return Err(LogError::Closed);
+        }
+        Ok(Some(partition))
+    }
+
+    /// Opens a log. Also returns the recovery info if the directory already belonged to this topic.
+    async fn open_log(
+        self: &Rc<Self>,
+        dir: &PartitionFolder,
+        key: PartitionKey,
+        config: &TopicSettings,
+    ) -> Result<(Log, Option<Opening>), LogError> {
+        let path = self.log_dir.path.join(dir.name());
+        let open_error = |error| LogError::at_opening(&path, &error);
+        let recovery_info = match topic_of(&path).await.map_err(open_error)? {
+            Some(topic_id) if topic_id == key.topic_id => Some(self.recovery_info(dir, key)),
+            Some(topic_id) => {
+                self.wait_for_release(PartitionKey { topic_id, ..key }).await?;
+                // The directory still exists if its topic was deleted while this broker was not running.
+                if topic_of(&path).await.map_err(open_error)?.is_some() {
+                    warn!(dir = %path.display(), %topic_id, "marking the directory of an earlier topic with this name as stray");
+                    set_aside(&self.log_dir.path, dir, wall_clock_ms()).await.map_err(open_error)?;
+                    self.log_dir.deleted.fetch_add(1, Ordering::AcqRel);
+                }
+                None
+            }
+            None => {
+                self.log_dir.restore_stray(dir, key).await.map_err(open_error)?;
+                None
+            }
+        };
+        let (config, arena) = (self.context.log_config(config), self.context.tail_memory.arena().clone());
+        let log = Log::open(&path, &dir.topic, key, config, arena, recovery_info.unwrap_or_default()).await?;
+        Ok((log, recovery_info))
+    }
+
+    /// Returns what the checkpoint files said about a log at startup. Falling short of that is data loss only while the
+    /// controller assumes that the log is intact.
+    fn recovery_info(&self, dir: &PartitionFolder, key: PartitionKey) -> Opening {
+        let info = self.log_dir.partitions.get(dir).copied().unwrap_or_default();
+        let unclean_from = self.log_dir.unclean_from.load(Ordering::Acquire);
+        let is_registered_as_clean = self.metadata().broker_epoch().is_some_and(|epoch| epoch.get() < unclean_from);
+        Opening { is_counted_on: is_registered_as_clean && self.metadata().is_eligible_leader(&key), ..info }
+    }
+
+    /// Waits until the shard that owns a deleted topic's partition no longer uses its directory.
     ///
-    /// # Errors
-    /// The owner ends, with the process.
+    /// This cannot deadlock. That partition's removal was queued before the new topic was created, and waits at most for
+    /// the partition to finish opening. A chain of waits therefore leads to ever older topics.
     async fn wait_for_release(self: &Rc<Self>, key: PartitionKey) -> Result<(), LogError> {
         let (reply, released) = oneshot();
-        let delivered = self.deliver(self.placement.owner(&key), ReplicaMessage::Release { key, reply }).await;
-        if delivered && released.await.is_some() { Ok(()) } else { Err(LogError::Closed) }
+        let is_delivered = self.deliver(self.placement.owner(&key), ReplicaMessage::Release { key, reply }).await;
+        if is_delivered && released.await.is_some() { Ok(()) } else { Err(LogError::Closed) }
     }
 
-    async fn delete_folder(&self, folder: &PartitionFolder) -> Result<(), LogError> {
-        let failed = |why| LogError::Offline(format!("deleting {} failed: {why}", folder.name()));
-        delete_partition(&self.folder.path, folder, random_u64()).await.map_err(failed)
-    }
-
-    /// Stops a partition and deletes its folder: its topic is gone, or its replica was moved away.
-    pub(crate) async fn remove(self: &Rc<Self>, key: PartitionKey) -> Result<(), LogError> {
+    /// Stops a partition and deletes its directory, because its topic was deleted or its replica was reassigned.
+    pub(super) async fn remove_partition(&self, key: PartitionKey) -> Result<(), LogError> {
         let Some(partition) = self.partition(&key) else { return Ok(()) };
-        info!(topic = partition.topic(), partition = %key.partition, "deleting a partition");
+        info!(topic = partition.topic(), partition = %key.partition, "deleting partition");
         self.listeners.notify(|listener| listener.on_partition_removing(&partition));
         self.listeners.notify(|listener| listener.on_resign_leadership(key));
-        partition.stop(self);
-        partition.cut_ended().await;
+        partition.stop();
+        partition.wait_for_truncation().await;
         match partition.log().close().await {
-            // What a failed disk keeps is deleted all the same, if it can be.
+            // The deletion is attempted even if the disk has failed.
             Ok(()) | Err(LogError::Closed | LogError::Offline(_)) => {}
             Err(error) => return Err(error),
         }
-        let folder = PartitionFolder { topic: partition.topic().to_owned(), partition: key.partition };
-        self.delete_folder(&folder).await?;
-        // Until here the folder is in use (`release`).
+        let dir = PartitionFolder { topic: partition.topic().to_owned(), partition: key.partition };
+        let deleted = delete_partition(&self.log_dir.path, &dir, random_u64()).await;
+        deleted.map_err(|error| LogError::Offline(format!("failed to delete {}: {error}", dir.name())))?;
+        // The partition stays in the map until now, so that its directory counts as in use.
         self.partitions.borrow_mut().remove(&key);
-        self.wal_hooks.partition_removed(&key);
-        self.hide(&partition);
+        self.context.wal_hooks.partition_removed(&key);
+        self.remove_gauges(&partition);
         self.listeners.notify(|listener| listener.on_partition_removed(&partition));
-        self.folder.deleted.fetch_add(1, Ordering::AcqRel);
+        self.log_dir.deleted.fetch_add(1, Ordering::AcqRel);
         Ok(())
     }
 }

@@ -11,16 +11,18 @@ use sakia_protocol::batch::CheckedBatch;
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey};
 
 use crate::partition::messages::{
-    Acks, ConsumerReader, LogAnswer, PartitionRead, Produced, Question, ReadResult, Refusal, ReplicaReader, Replicated,
-    Waiting,
+    Acks, ConsumerReadResult, ConsumerReader, LogAnswer, PartitionRead, Produced, Question, Refusal, ReplicaReadResult,
+    ReplicaReader, Replicated, Waiting,
 };
 
 /// A request to the replica manager of the shard that owns the partitions concerned.
 pub enum ReplicaMessage {
     /// Appends batches to leader partitions.
     Produce(ProduceOrder),
-    /// Reads for a consumer or a follower.
-    Fetch(FetchOrder),
+    /// Reads for a consumer.
+    ConsumerFetch(ConsumerFetchRequest),
+    /// Reads for a follower.
+    ReplicaFetch(ReplicaFetchRequest),
     /// Looks up an offset or the end of a leader epoch.
     Ask { key: PartitionKey, current_leader_epoch: Option<LeaderEpoch>, question: Question, reply: Reply<LogAnswer> },
     /// Passes the contents of a leader's fetch response to follower partitions.
@@ -66,29 +68,32 @@ pub struct ProduceResult {
     pub outcome: Result<Produced, Refusal>,
 }
 
-/// Reads of one fetch request for one owner shard.
-pub struct FetchOrder {
+/// The reads of one consumer fetch that belong to one shard.
+pub struct ConsumerFetchRequest {
     /// The reads, in request order.
     pub reads: Vec<PartitionRead>,
-    /// Record bytes for all of them together.
+    /// The limit on the records of all reads together.
     pub bytes_max: usize,
-    /// Whether the first batch found is given even if it is larger than the bounds.
-    pub first: AtLeastOne,
-    /// Who reads.
-    pub reader: Reader,
-    /// Raised when a partition of this order may have more than the answer says; `None` if nobody will wait.
+    /// Whether the first batch is returned even if it exceeds the limits (KIP-74).
+    pub at_least_one: AtLeastOne,
+    pub consumer: ConsumerReader,
+    /// Woken when one of the partitions changes, or `None` if the fetch will not wait.
     pub waiter: Option<Waiting>,
-    /// One result per read, in order. Record bytes are lent until the answer is sent.
-    pub reply: Reply<Vec<ReadResult>>,
+    /// Receives one result per read, in order.
+    pub reply: Reply<Vec<ConsumerReadResult>>,
 }
 
-/// Who fetches.
-#[derive(Clone, Debug)]
-pub enum Reader {
-    /// A consumer.
-    Consumer(ConsumerReader),
-    /// A follower.
-    Replica(ReplicaReader),
+/// The reads of one replica fetch that belong to one shard.
+pub struct ReplicaFetchRequest {
+    /// The reads, in request order.
+    pub reads: Vec<PartitionRead>,
+    /// The limit on the records of all reads together. The first batch may exceed it.
+    pub bytes_max: usize,
+    pub replica: ReplicaReader,
+    /// Woken when one of the partitions changes, or `None` if the fetch will not wait.
+    pub waiter: Option<Waiting>,
+    /// Receives one result per read, in order.
+    pub reply: Reply<Vec<ReplicaReadResult>>,
 }
 
 /// What the checkpoint files are to hold of one shard.

@@ -38,14 +38,14 @@ struct Refused {
 
 /// Producers of one shard that had a batch refused.
 #[derive(Default)]
-pub(crate) struct InTurn {
+pub(super) struct ProducerOrderGuard {
     refused: RefCell<BTreeMap<(PartitionKey, ProducerId), Refused>>,
 }
 
-impl InTurn {
+impl ProducerOrderGuard {
     /// Why a batch is refused before its partition is asked: one that was sent before it was refused for this. `is_past` says whether the log
     /// has that one by now, from another leader.
-    pub(crate) fn refusal(
+    pub(super) fn check(
         &self,
         key: PartitionKey,
         producer: Option<BatchProducer>,
@@ -68,7 +68,13 @@ impl InTurn {
     }
 
     /// A partition refused a batch.
-    pub(crate) fn note(&self, key: PartitionKey, producer: Option<BatchProducer>, code: ErrorCode, now: Moment) {
+    pub(super) fn record_rejection(
+        &self,
+        key: PartitionKey,
+        producer: Option<BatchProducer>,
+        code: ErrorCode,
+        now: Moment,
+    ) {
         let Some(BatchProducer { id, epoch, base_sequence: Some(sequence) }) = producer else { return };
         if !passes(code) {
             return;
@@ -114,57 +120,57 @@ mod tests {
 
     #[test]
     fn what_follows_a_refused_batch_is_refused_until_that_one_comes_again() {
-        let turn = InTurn::default();
-        turn.note(KEY, sent(1, 0, 10), CODE, at(0));
-        turn.note(KEY, sent(1, 0, 14), CODE, at(0));
-        assert_eq!(turn.refusal(KEY, sent(1, 0, 14), at(1), |_| false), Some(CODE));
-        assert_eq!(turn.refusal(KEY, sent(1, 0, 6), at(1), |_| false), None, "sent before it");
-        assert_eq!(turn.refusal(KEY, sent(2, 0, 14), at(1), |_| false), None, "another producer");
-        assert_eq!(turn.refusal(KEY, sent(1, 0, 10), at(1), |_| false), None);
-        assert_eq!(turn.refusal(KEY, sent(1, 0, 14), at(1), |_| false), None);
+        let turn = ProducerOrderGuard::default();
+        turn.record_rejection(KEY, sent(1, 0, 10), CODE, at(0));
+        turn.record_rejection(KEY, sent(1, 0, 14), CODE, at(0));
+        assert_eq!(turn.check(KEY, sent(1, 0, 14), at(1), |_| false), Some(CODE));
+        assert_eq!(turn.check(KEY, sent(1, 0, 6), at(1), |_| false), None, "sent before it");
+        assert_eq!(turn.check(KEY, sent(2, 0, 14), at(1), |_| false), None, "another producer");
+        assert_eq!(turn.check(KEY, sent(1, 0, 10), at(1), |_| false), None);
+        assert_eq!(turn.check(KEY, sent(1, 0, 14), at(1), |_| false), None);
     }
 
     #[test]
     fn a_producer_that_begins_anew_or_gave_a_batch_up_is_not_held() {
-        let turn = InTurn::default();
-        turn.note(KEY, sent(1, 0, 10), CODE, at(0));
-        assert_eq!(turn.refusal(KEY, sent(1, 1, 0), at(1), |_| false), None);
-        turn.note(KEY, sent(1, 1, 0), CODE, at(0));
-        assert_eq!(turn.refusal(KEY, sent(1, 1, 5), at(0) + IN_TURN_MAX, |_| false), None);
+        let turn = ProducerOrderGuard::default();
+        turn.record_rejection(KEY, sent(1, 0, 10), CODE, at(0));
+        assert_eq!(turn.check(KEY, sent(1, 1, 0), at(1), |_| false), None);
+        turn.record_rejection(KEY, sent(1, 1, 0), CODE, at(0));
+        assert_eq!(turn.check(KEY, sent(1, 1, 5), at(0) + IN_TURN_MAX, |_| false), None);
     }
 
     #[test]
     fn a_batch_that_another_leader_took_meanwhile_holds_nobody() {
-        let turn = InTurn::default();
-        turn.note(KEY, sent(1, 0, 10), CODE, at(0));
-        assert_eq!(turn.refusal(KEY, sent(1, 0, 14), at(1), |first| first.base_sequence == Some(10)), None);
-        assert_eq!(turn.refusal(KEY, sent(1, 0, 18), at(1), |_| false), None, "it is forgotten");
+        let turn = ProducerOrderGuard::default();
+        turn.record_rejection(KEY, sent(1, 0, 10), CODE, at(0));
+        assert_eq!(turn.check(KEY, sent(1, 0, 14), at(1), |first| first.base_sequence == Some(10)), None);
+        assert_eq!(turn.check(KEY, sent(1, 0, 18), at(1), |_| false), None, "it is forgotten");
     }
 
     #[test]
     fn sequences_begin_again_after_the_largest() {
-        let turn = InTurn::default();
-        turn.note(KEY, sent(1, 0, i32::MAX - 1), CODE, at(0));
-        assert_eq!(turn.refusal(KEY, sent(1, 0, 3), at(1), |_| false), Some(CODE));
-        assert_eq!(turn.refusal(KEY, sent(1, 0, i32::MAX - 9), at(1), |_| false), None);
+        let turn = ProducerOrderGuard::default();
+        turn.record_rejection(KEY, sent(1, 0, i32::MAX - 1), CODE, at(0));
+        assert_eq!(turn.check(KEY, sent(1, 0, 3), at(1), |_| false), Some(CODE));
+        assert_eq!(turn.check(KEY, sent(1, 0, i32::MAX - 9), at(1), |_| false), None);
     }
 
     #[test]
     fn a_batch_that_can_never_be_taken_holds_nobody() {
-        let turn = InTurn::default();
-        turn.note(KEY, sent(1, 0, 10), ErrorCode::RecordListTooLarge, at(0));
-        assert_eq!(turn.refusal(KEY, sent(1, 0, 14), at(1), |_| false), None);
+        let turn = ProducerOrderGuard::default();
+        turn.record_rejection(KEY, sent(1, 0, 10), ErrorCode::RecordListTooLarge, at(0));
+        assert_eq!(turn.check(KEY, sent(1, 0, 14), at(1), |_| false), None);
     }
 
     #[test]
     fn at_the_bound_those_whose_time_has_passed_go() {
-        let turn = InTurn::default();
+        let turn = ProducerOrderGuard::default();
         let producers = i64::try_from(IN_TURN_PRODUCERS_MAX).unwrap();
         for id in 0..=producers {
-            turn.note(KEY, sent(id, 0, 0), CODE, at(0));
+            turn.record_rejection(KEY, sent(id, 0, 0), CODE, at(0));
         }
-        assert_eq!(turn.refusal(KEY, sent(producers, 0, 1), at(1), |_| false), None);
-        turn.note(KEY, sent(producers, 0, 0), CODE, at(0) + IN_TURN_MAX);
-        assert_eq!(turn.refusal(KEY, sent(producers, 0, 1), at(0) + IN_TURN_MAX, |_| false), Some(CODE));
+        assert_eq!(turn.check(KEY, sent(producers, 0, 1), at(1), |_| false), None);
+        turn.record_rejection(KEY, sent(producers, 0, 0), CODE, at(0) + IN_TURN_MAX);
+        assert_eq!(turn.check(KEY, sent(producers, 0, 1), at(0) + IN_TURN_MAX, |_| false), Some(CODE));
     }
 }

@@ -48,7 +48,7 @@ use crate::cluster as broker;
 use crate::cluster::messages::ControlMessage;
 use crate::cluster::store_capabilities::Confirming;
 use crate::cluster::{BrokerControl, hand_over};
-use crate::remote_wal::combiner::BucketState;
+use crate::partition::bucket_state::BucketState;
 use crate::remote_wal::messages::CombinerMessage;
 use crate::server::http::StatusPage;
 use crate::server::log_dir::MAX_CHECKPOINT_REQUESTS;

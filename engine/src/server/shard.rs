@@ -3,8 +3,6 @@
 //! Path: `process` starts a thread with `run`; it opens the listener, serves connections and messages, and closes its
 //! logs when it is stopped.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,30 +10,22 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use sakia_config::Settings;
-use sakia_io::sync::semaphore::Room;
-use sakia_io::{Arena, Class, Listener, Receiver, Reply, Sender, Signal, sleep, spawn};
-use sakia_metadata::Image;
+use sakia_io::{Class, Listener, Receiver, Reply, Sender, Signal, sleep, spawn};
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::connection::ConnectionLimits;
-use sakia_replication::WalIndex;
 use tracing::error;
 
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::api::{ApiContext, BrokerApi};
 use crate::coordinators::CoordinatorRuntime;
-use crate::partition::read::COLD_READS_MAX;
-use crate::partition::remote_reader::RemoteReaderSlot;
-use crate::partition::wal_hooks::WalHooks;
-use crate::placement::{MESSAGES_PER_TURN, Placement, ShardId};
-use crate::remote_wal::RemoteWal;
-use crate::remote_wal::combiner::BucketState;
+use crate::partition::bucket_state::BucketState;
+use crate::partition::upload_queue::UploadQueue;
+use crate::placement::{MESSAGES_PER_TURN, ShardId};
 use crate::remote_wal::messages::CombinerMessage;
+use crate::remote_wal::{RemoteWal, upload_queue};
 use crate::replica_fetcher::ReplicaFetcherManager;
-use crate::replica_manager::listener::Listeners;
 use crate::replica_manager::messages::ShardCheckpoint;
-use crate::replica_manager::outbox::Outbox;
-use crate::replica_manager::producer_order::InTurn;
-use crate::replica_manager::{FolderState, Lending, ReplicaManager};
+use crate::replica_manager::{FolderState, ReplicaManager, ReplicaManagerOptions};
 use crate::server::metrics::{BrokerMetrics, IdleSampler, ReportedState};
 use crate::tiered_storage::{SharedTier, TieredStorage};
 
@@ -89,7 +79,17 @@ impl Shard {
     /// Creates the services and connects them.
     fn new(start: &ShardStart) -> Self {
         let mailboxes = &start.mailboxes;
-        let replicas = new_replica_manager(start);
+        let replicas = ReplicaManager::new(ReplicaManagerOptions {
+            id: start.id,
+            settings: start.settings.clone(),
+            counters: start.metrics.replicas.clone(),
+            shards: mailboxes.to_shards(ShardMessage::Replica),
+            control: mailboxes.control.clone(),
+            log_dir: start.folder.clone(),
+            checkpoint_requests: start.checkpoint.clone(),
+            fatal_error: start.failure.clone(),
+            uploads: UploadQueue::new(mailboxes.combiner.is_some(), start.bucket.clone()),
+        });
         let tiered = start.tier.as_ref().map(|shared| TieredStorage::new(replicas.clone(), shared));
         let remote_wal = RemoteWal::new(
             replicas.clone(),
@@ -112,15 +112,13 @@ impl Shard {
     }
 
     /// Spawns the tasks that run for as long as the shard does.
-    fn spawn_tasks(self: &Rc<Self>) {
-        let replicas = &self.replicas;
-        spawn(Class::Foreground, replicas.outbox.clone().run()).detach();
-        spawn(Class::Foreground, replicas.clone().lend()).detach();
-        spawn(Class::Foreground, replicas.clone().propose()).detach();
+    fn spawn_tasks(self: &Rc<Self>, mailboxes: &Mailboxes) {
+        self.replicas.start(mailboxes.to_shards(ShardMessage::Fetcher));
+        if let Some(combiner) = &mailboxes.combiner {
+            upload_queue::start(&self.remote_wal, combiner.clone());
+        }
         spawn(Class::Foreground, self.coordinators.clone().run_timer_loop()).detach();
         spawn(Class::Background, self.coordinators.clone().run_offset_expiration_loop()).detach();
-        spawn(Class::Background, replicas.clone().look_after_replicas()).detach();
-        spawn(Class::Background, replicas.clone().look_after_logs()).detach();
         spawn(Class::Background, self.clone().run_metrics_loop()).detach();
         if let Some(tiered) = &self.tiered {
             tiered.start();
@@ -139,7 +137,7 @@ impl Shard {
                 metrics.set_idle_ratio(&label, ratio);
             }
             if shard == 0 {
-                metrics.set_state(match self.replicas.broker_epoch() {
+                metrics.set_state(match self.replicas.metadata().unfenced_broker_epoch() {
                     _ if self.replicas.is_shutting_down() => ReportedState::ShuttingDown,
                     Some(_) => ReportedState::Running,
                     None => ReportedState::Starting,
@@ -164,54 +162,11 @@ impl Shard {
     }
 }
 
-fn new_replica_manager(start: &ShardStart) -> Rc<ReplicaManager> {
-    let ShardStart { settings, mailboxes, .. } = start;
-    let shards = mailboxes.shards.len();
-    let placement = Placement::new(shards);
-    Rc::new(ReplicaManager {
-        id: start.id,
-        arena: Arena::new(settings.tail_bytes / shards),
-        outbox: Outbox::new(
-            mailboxes.combiner.clone(),
-            mailboxes.to_shards(ShardMessage::Fetcher),
-            placement,
-            &settings.wal,
-        ),
-        shards: mailboxes.to_shards(ShardMessage::Replica),
-        control: mailboxes.control.clone(),
-        listeners: Listeners::default(),
-        placement,
-        counters: start.metrics.replicas.clone(),
-        index: RefCell::new(WalIndex::new(settings.node_id, settings.wal_index_bytes / shards)),
-        lending: Lending::default(),
-        in_turn: InTurn::default(),
-        cold_reads: Room::new(COLD_READS_MAX),
-        wal_hooks: WalHooks::default(),
-        proposals: crate::replica_manager::isr_proposals::Proposals::default(),
-        failure: start.failure.clone(),
-        knows_cluster: Signal::new(),
-        bucket: start.bucket.clone(),
-        checkpoint: start.checkpoint.clone(),
-        remote_reader: RemoteReaderSlot::default(),
-        folder: start.folder.clone(),
-        image: RefCell::new(Image::default()),
-        metadata_index: Cell::new(None),
-        topic_settings: RefCell::default(),
-        partitions: RefCell::new(BTreeMap::new()),
-        pending: crate::replica_manager::reconcile::Pending::default(),
-        generation: Cell::new(0),
-        tails_freed_at: Cell::default(),
-        handing_over: Cell::new(0),
-        stopping: Cell::new(false),
-        settings: settings.clone(),
-    })
-}
-
 /// Runs a shard until it is stopped.
 pub(super) async fn run(start: ShardStart) {
     let shard = Rc::new(Shard::new(&start));
-    let reconciling = spawn(Class::Foreground, shard.replicas.clone().reconcile(start.applied));
-    shard.spawn_tasks();
+    let reconciling = spawn(Class::Foreground, shard.replicas.clone().run_reconcile_loop(start.applied));
+    shard.spawn_tasks(&start.mailboxes);
     let context = ApiContext::new(
         shard.replicas.clone(),
         shard.coordinators.clone(),

@@ -61,16 +61,16 @@ use sakia_replication::read_ahead::Through;
 
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
+use crate::partition::bucket_state::BucketState;
 use crate::partition::messages::{
-    Acks, ConsumerReader, FetcherMessage, FetcherUpdate, Followed, PartitionRead, Produced, ReadResult, Refusal,
-    ReplicaReader, Replicated, ReplicatedBytes,
+    Acks, ConsumerReader, FetchPartitionData, FetcherMessage, FetcherUpdate, Followed, PartitionRead, Produced,
+    Refusal, ReplicaReader, Replicated, ReplicatedBytes,
 };
 use crate::placement::{Placement, ShardId};
-use crate::remote_wal::combiner::BucketState;
 use crate::remote_wal::messages::CombinerMessage;
 use crate::replica_manager::FolderState;
 use crate::replica_manager::messages::{
-    FetchOrder, ProduceBatch, ProduceOrder, Reader, ReplicaMessage, ShardCheckpoint,
+    ConsumerFetchRequest, ProduceBatch, ProduceOrder, ReplicaFetchRequest, ReplicaMessage, ShardCheckpoint,
 };
 use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::{ShardStart, run};
@@ -319,9 +319,8 @@ impl Broker {
         }
     }
 
-    async fn fetch(&self, key: PartitionKey, offset: i64, reader: Reader) -> ReadResult {
+    async fn fetch(&self, key: PartitionKey, offset: i64, reader: Reader) -> FetchPartitionData {
         let shard = Placement::new(2).owner(&key).index();
-        let (reply, answer) = oneshot();
         let read = PartitionRead {
             row: 0,
             key,
@@ -335,10 +334,28 @@ impl Broker {
             bytes_max: 1 << 20,
             bytes_until: None,
         };
-        let order =
-            FetchOrder { reads: vec![read], bytes_max: 1 << 20, first: AtLeastOne::Yes, reader, waiter: None, reply };
-        self.tell(shard, ReplicaMessage::Fetch(order)).await;
-        answer.await.expect("the shard runs").remove(0)
+        let (reads, bytes_max) = (vec![read], 1 << 20);
+        match reader {
+            Reader::Consumer(consumer) => {
+                let (reply, response) = oneshot();
+                let request = ConsumerFetchRequest {
+                    reads,
+                    bytes_max,
+                    at_least_one: AtLeastOne::Yes,
+                    consumer,
+                    waiter: None,
+                    reply,
+                };
+                self.tell(shard, ReplicaMessage::ConsumerFetch(request)).await;
+                response.await.expect("the shard runs").remove(0).data
+            }
+            Reader::Replica(replica) => {
+                let (reply, response) = oneshot();
+                let request = ReplicaFetchRequest { reads, bytes_max, replica, waiter: None, reply };
+                self.tell(shard, ReplicaMessage::ReplicaFetch(request)).await;
+                response.await.expect("the shard runs").remove(0).data
+            }
+        }
     }
 
     /// Hands on what the leader of a followed partition sent.
@@ -374,6 +391,12 @@ async fn follows_to(fetchers: &mut Receiver<ShardMessage>, end: Offset) -> Follo
             return followed;
         }
     }
+}
+
+/// The sender of a fetch.
+enum Reader {
+    Consumer(ConsumerReader),
+    Replica(ReplicaReader),
 }
 
 fn consumer() -> Reader {

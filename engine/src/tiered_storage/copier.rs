@@ -48,7 +48,7 @@ pub(super) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, Tiering
     if task.state.catalog.borrow().len() >= MAX_SEGMENTS_PER_PARTITION {
         return Err(TieringError::TooManySegments(MAX_SEGMENTS_PER_PARTITION));
     }
-    let metrics = task.state.partition.counters();
+    let metrics = task.state.partition.metrics();
     metrics.tier_copies.increment();
     copy_segment(task, segment, from).await.inspect_err(|_| metrics.tier_copy_errors.increment())?;
     Ok(true)
@@ -56,11 +56,11 @@ pub(super) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, Tiering
 
 /// Returns the next closed segment below the last stable offset that is not fully copied, and the offset to copy from.
 fn next_segment(state: &TieredPartition) -> Option<(ClosedSegment, Offset)> {
-    if !state.partition.settings().copies_to_tier() {
+    if !state.partition.config().copies_to_tier() {
         return None;
     }
     let from = state.first_uncopied_offset();
-    let last_stable = state.partition.stable_below(state.partition.high_watermark());
+    let last_stable = state.partition.last_stable_offset(state.partition.high_watermark());
     state.log().closed_behind(from, last_stable).map(|segment| (segment, from.max(segment.base)))
 }
 
@@ -85,7 +85,8 @@ async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) ->
     service.metadata_topic.publish(state, &TierEvent::Begun(segment.clone())).await?;
     check_contiguous(state, copied_before)?;
     let UploadedParts { parts, mut objects, transactions } = upload_parts(task, &segment).await?;
-    let aborted = state.partition.aborted(transactions, closed.next).await?.ok_or(TieringError::OpenTransaction)?;
+    let aborted =
+        state.partition.find_aborted(transactions, closed.next).await?.ok_or(TieringError::OpenTransaction)?;
     let producers = log.snapshot_at(closed.next).await?;
     let length = parts.iter().map(|part| part.length).sum();
     let manifest = Contents { base, parts, epochs, producers, aborted }.encode();
@@ -105,10 +106,10 @@ async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) ->
     if state.copied_end() < Some(closed.next) {
         return Err(TieringError::DeletedAfterCopy);
     }
-    state.partition.counters().tier_copy_bytes.add(u64::from(length));
+    state.partition.metrics().tier_copy_bytes.add(u64::from(length));
     let partition = key.partition;
     info!(topic, %partition, %base, next = %closed.next, bytes = length, "copied segment to tiered storage");
-    if state.partition.settings().retention.is_some() && is_far_ahead(max_timestamp_ms, wall_clock_ms()) {
+    if state.partition.config().retention.is_some() && is_far_ahead(max_timestamp_ms, wall_clock_ms()) {
         warn!(
             topic, %partition, %base, timestamp_ms = max_timestamp_ms,
             "remote segment has a timestamp in the future; until then only retention.bytes can delete it and later \

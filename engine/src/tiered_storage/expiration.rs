@@ -32,7 +32,7 @@ const MAX_DELETE_BACKOFF: Duration = Duration::from_mins(10);
 /// offset. If tiering was disabled for the topic, it deletes all of them.
 pub(super) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), TieringError> {
     let state = &task.state;
-    let (log, config) = (state.log(), state.partition.settings());
+    let (log, config) = (state.log(), state.partition.config());
     let extent = Extent { start: log.start(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };
     let limits = RetentionSettings { bytes: config.retention_bytes, age: config.retention };
     let mut start = start_after(&state.readable_segments(), limits, extent, wall_clock_ms());
@@ -81,7 +81,7 @@ fn is_from_later_epoch(state: &TieredPartition, remote: &Tiered) -> bool {
 }
 
 async fn delete_segment(task: &LeaderTask, remote: &Tiered) -> Result<(), TieringError> {
-    let metrics = task.state.partition.counters();
+    let metrics = task.state.partition.metrics();
     metrics.tier_deletes.increment();
     delete_segment_objects(task, remote).await.inspect_err(|_| metrics.tier_delete_errors.increment())
 }

@@ -32,7 +32,7 @@ use super::index_cache::ContentsFiles;
 use super::partitions::{TieredPartition, TieredPartitions};
 use super::segment_catalog::Taken;
 use crate::cluster::messages::ControlMessage;
-use crate::partition::leader::DECOMPRESSED_BYTES_MAX;
+use crate::partition::DECOMPRESSED_BYTES_MAX;
 use crate::replica_manager::ReplicaManager;
 
 /// API versions that identify topics by name.
@@ -78,7 +78,7 @@ struct Connections(RefCell<BTreeMap<BrokerId, Rc<Peer>>>);
 impl Connections {
     /// Returns the connection to a broker, and replaces it if the broker's address has changed.
     fn get(&self, replicas: &ReplicaManager, broker: BrokerId) -> Option<Rc<Peer>> {
-        let (_, host, port, _) = replicas.addresses_of(vec![broker]).pop()?;
+        let (_, host, port, _) = replicas.metadata().endpoints(vec![broker]).pop()?;
         let mut peers = self.0.borrow_mut();
         let existing = peers.get(&broker).filter(|peer| (&peer.address().host, peer.address().port) == (&host, port));
         if let Some(peer) = existing {

@@ -68,7 +68,7 @@ pub(super) async fn delete_orphaned_objects(task: &LeaderTask) -> Result<(), Tie
 /// Periodically deletes the objects of unknown topics, while this broker is the active broker with the lowest ID.
 pub(super) async fn run_topic_cleanup_loop(service: Rc<TieredStorage>) {
     let replicas = &service.replicas;
-    replicas.wait_for_cluster().await;
+    replicas.metadata().wait_until_loaded().await;
     loop {
         sleep(replicas.settings.tier.interval * 4).await;
         if !replicas.with_image(|image| image.active_brokers().min() == Some(replicas.settings.node_id)) {

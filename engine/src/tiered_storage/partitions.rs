@@ -13,7 +13,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionKey};
 
 use super::metrics::{TierFigures, saturating_i64};
 use super::segment_catalog::{TierIndex, Tiered, agreed_end};
-use crate::partition::{Partition, Role};
+use crate::partition::Partition;
 
 /// The [`TieredPartition`]s of a shard.
 #[derive(Default)]
@@ -78,26 +78,22 @@ impl TieredPartition {
 
     /// The partition's generation, which changes with every role change (R7).
     pub(super) fn generation(&self) -> u64 {
-        self.partition.generation.get()
+        self.partition.generation()
     }
 
     /// The current leader epoch, or `None` if this broker is not the leader.
     pub(super) fn leader_epoch(&self) -> Option<LeaderEpoch> {
-        match &*self.partition.role.borrow() {
-            Role::Leader(leader) => Some(leader.leader_epoch()),
-            Role::Idle | Role::Follower(_) => None,
-        }
+        self.partition.leader_epoch()
     }
 
     /// Wakes the partition's delayed fetches so that they retry their reads.
     pub(super) fn notify_readers(&self) {
-        self.partition.waiters.borrow_mut().changed();
+        self.partition.wake_fetches();
     }
 
     /// Advances the log start offset and wakes delayed replica fetches so that followers learn of it.
     pub(super) fn advance_log_start(&self, offset: Offset) {
-        self.log().advance_start(offset);
-        self.partition.waiters.borrow_mut().replicas_changed();
+        self.partition.advance_log_start(offset);
     }
 
     /// Whether the catalog has caught up with the metadata topic.
@@ -161,7 +157,7 @@ impl TieredPartition {
             ..TierFigures::default()
         };
         // There is no copy lag while copying is disabled.
-        if self.partition.settings().copies_to_tier() {
+        if self.partition.config().copies_to_tier() {
             let mut from = self.first_uncopied_offset();
             while let Some(closed) = self.log().closed_behind(from, self.partition.high_watermark()) {
                 stats.lag_bytes += i64::from(closed.bytes);

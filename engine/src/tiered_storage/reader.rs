@@ -82,7 +82,7 @@ impl<'a> SegmentReader<'a> {
         let attribution = Payer {
             client_id: cache.tells_clients_apart().then(|| Arc::from(client_label)),
             topic: Arc::from(state.topic()),
-            counters: state.partition.counters().tier_reads.clone(),
+            counters: state.partition.metrics().tier_reads.clone(),
         };
         Self { cache, state, attribution }
     }

@@ -29,8 +29,8 @@ use crate::partition::Partition;
 use crate::partition::remote_reader::{
     ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
 };
+use crate::replica_manager::ReplicaListener;
 use crate::replica_manager::ReplicaManager;
-use crate::replica_manager::listener::ReplicaListener;
 
 /// The capacity of the read cache, summed over all shards of a broker.
 const READ_CACHE_BYTES: usize = 256 << 20;
@@ -102,7 +102,7 @@ impl TieredStorage {
             byte_seconds: Cell::default(),
         });
         let reader: Weak<Self> = Rc::downgrade(&service);
-        service.replicas.remote_reader.set(reader);
+        service.replicas.context().remote_reader.set(reader);
         service.replicas.add_listener(&service);
         service
     }
@@ -119,7 +119,7 @@ impl TieredStorage {
 
     async fn run_metadata_consumer(self: Rc<Self>) {
         let replicas = &self.replicas;
-        replicas.wait_for_cluster().await;
+        replicas.metadata().wait_until_loaded().await;
         self.read_cache.begin(replicas.with_image(|image| TierSpace::new(&self.prefix, &image.cluster_id)));
         // No segment is known before the consumer runs, so nothing reads the index cache before it is open.
         self.index_cache.open(|key| replicas.placement.owner(key) == replicas.id).await;

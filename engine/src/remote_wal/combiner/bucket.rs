@@ -15,7 +15,7 @@ use sakia_remote::store::hedge::Hedge;
 use sakia_replication::{Admission, Breaker};
 use tracing::{info, warn};
 
-use super::BucketState;
+use crate::partition::bucket_state::BucketState;
 
 /// A WAL bucket. All `*_store` handles reach the same store and differ only in the `purpose` label under which their
 /// requests are counted.

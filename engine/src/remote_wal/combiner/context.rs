@@ -12,9 +12,10 @@ use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
 use sakia_remote::key::{KeySpace, StreamId};
 use sakia_remote::{ObjectStore, StoreError};
 
+use super::CombinerStart;
 use super::bucket::Bucket;
-use super::{BucketState, CombinerStart};
 use crate::cluster::messages::ControlMessage;
+use crate::partition::bucket_state::BucketState;
 use crate::remote_wal::messages::{Announcement, CombinerMessage, RemoteWalMessage};
 use crate::remote_wal::metrics::RemoteWalMetrics;
 

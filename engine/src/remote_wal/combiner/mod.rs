@@ -15,7 +15,6 @@
 
 pub(super) mod bucket;
 mod bucket_selection;
-pub mod bucket_state;
 pub(super) mod context;
 mod keepalive;
 pub(super) mod object_writer;
@@ -37,11 +36,11 @@ use super::downloader::Downloader;
 use super::gc::WalGc;
 use super::recovery::WalRecovery;
 use crate::cluster::messages::{CombinerUpdate, ControlMessage};
+use crate::partition::bucket_state::BucketState;
 use crate::placement::MESSAGES_PER_TURN;
 use crate::remote_wal::messages::{CombinerMessage, RemoteWalMessage};
 use crate::remote_wal::metrics::RemoteWalMetrics;
 pub use bucket_selection::LOCAL_BUCKET_TIMEOUT;
-pub use bucket_state::BucketState;
 use context::CombinerContext;
 use uploader::Uploader;
 

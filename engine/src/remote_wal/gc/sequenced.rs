@@ -356,7 +356,8 @@ mod tests {
 
     use super::*;
     use crate::cluster::messages::CombinerUpdate;
-    use crate::remote_wal::combiner::{BucketState, CombinerStart, run};
+    use crate::partition::bucket_state::BucketState;
+    use crate::remote_wal::combiner::{CombinerStart, run};
     use crate::remote_wal::messages::{CombinerMessage, LentRanges};
     use crate::remote_wal::metrics::RemoteWalMetrics;
     use crate::remote_wal::recovery::test_support::{broker_config, object, range_at};

@@ -40,8 +40,8 @@ pub(crate) fn are_deletable(replicas: &ReplicaManager, slices: &StoredSlices) ->
 
 /// Returns the log states for the next WAL checkpoint. It covers the led partitions whose only other copy is the WAL.
 pub(crate) fn checkpoint_log_states(replicas: &ReplicaManager) -> ToldLogs {
-    let partitions = replicas.every_partition().into_iter().filter(|partition| partition.is_in_bucket_alone());
-    partitions.map(|partition| (partition.key(), partition.state_in_bucket())).collect()
+    let partitions = replicas.partitions().into_iter().filter(|partition| partition.is_backed_only_by_wal());
+    partitions.map(|partition| (partition.key(), partition.next_checkpoint_state())).collect()
 }
 
 /// Returns those of `partitions` that have been deleted. This shard has led them all, so its image once held them.

@@ -23,7 +23,7 @@ use sakia_remote::continuation::PlacedSlice;
 use tracing::{debug, info, warn};
 
 use crate::partition::Partition;
-use crate::partition::messages::ReadResult;
+use crate::partition::messages::{ConsumerReadResult, ReadStatus};
 use crate::partition::remote_reader::ReadBounds;
 use crate::remote_wal::messages::{CombinerMessage, HistoryOrder, HistoryPart, Missing};
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
@@ -135,7 +135,7 @@ impl BackfillTask {
             }
         }
         self.state.backfill.take();
-        self.partition.notify_readers();
+        self.partition.wake_fetches();
     }
 
     fn is_leader(&self) -> bool {
@@ -166,7 +166,7 @@ impl BackfillTask {
             if let Some(backfill) = self.state.backfill.borrow_mut().as_mut() {
                 backfill.slices = slices;
             }
-            self.partition.notify_readers();
+            self.partition.wake_fetches();
             while let Some(slices) = self.next_segment().filter(|_| log.lacks_older()) {
                 let count = slices.len();
                 let slice_batches = read_slices(&self.wal, slices, log.kept_from()).await?;
@@ -208,7 +208,7 @@ impl BackfillTask {
 
     /// Returns the newest missing slices that fit into one segment, or `None` if another scan is needed.
     fn next_segment(&self) -> Option<Vec<PlacedSlice>> {
-        let segment_bytes = usize::try_from(self.partition.settings().segment_bytes).unwrap_or(usize::MAX);
+        let segment_bytes = usize::try_from(self.partition.config().segment_bytes).unwrap_or(usize::MAX);
         let backfill = self.state.backfill.borrow();
         let slices = &backfill.as_ref()?.slices;
         let count = Backfill::count_within(slices.iter().rev(), segment_bytes.min(MAX_SEGMENT_BYTES));
@@ -222,25 +222,27 @@ pub(in crate::remote_wal) fn read(
     partition: &Rc<Partition>,
     row: usize,
     mut bounds: ReadBounds,
-) -> ReadResult {
-    let mut result = partition.empty_row(row);
+) -> ConsumerReadResult {
+    let mut result = partition.empty_result(row, ReadStatus::Complete);
     let state = wal.state(&partition.key());
     if let Some(state) = &state
         && let Some(backfill) = &*state.backfill.borrow()
     {
         while let Some(batches) = backfill.cache.iter().find(|batches| batches.offsets.contains(&bounds.from)) {
             let Found::Batches(range, next) = select(&batches.bytes, bounds) else {
-                result.is_withheld = result.records.is_empty();
+                if result.data.records.is_empty() {
+                    result.status = ReadStatus::Withheld;
+                }
                 break;
             };
             bounds.bytes_max = bounds.bytes_max.saturating_sub(range.len());
             bounds.at_least_one = AtLeastOne::No;
             bounds.from = next;
-            result.records.push(batches.bytes.slice(range));
+            result.data.records.push(batches.bytes.slice(range));
         }
     }
-    if result.records.is_empty() && !result.is_withheld {
-        result.awaits_tier = true;
+    if result.data.records.is_empty() && result.status != ReadStatus::Withheld {
+        result.status = ReadStatus::RemotePending;
         if let Some(state) = state {
             fill_cache(wal, state, partition, bounds.from);
         }
@@ -268,7 +270,7 @@ fn fill_cache(wal: &Rc<RemoteWal>, state: Rc<PartitionWalState>, partition: &Rc<
         }
         // After a failure, consumers retry when their fetch times out.
         if has_succeeded {
-            partition.notify_readers();
+            partition.wake_fetches();
         }
     })
     .detach();

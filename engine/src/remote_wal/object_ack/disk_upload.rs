@@ -7,13 +7,13 @@
 use std::fmt::Display;
 use std::rc::Rc;
 
-use sakia_io::{Class, spawn};
+use sakia_io::{Class, now, spawn};
 use sakia_log::AtLeastOne;
 use tracing::error;
 
-use crate::partition::leader::LEND_BYTES_MAX;
+use crate::partition::Partition;
 use crate::partition::object_ack::QueueSpace;
-use crate::partition::{Partition, clock};
+use crate::partition::upload::UPLOAD_RANGE_BYTES_MAX;
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
 
 /// Starts the upload task of a partition, unless it is already running.
@@ -29,7 +29,7 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
         while space == QueueSpace::Available && partition.generation() == generation {
             let Some(next) = partition.next_cold_upload_offset() else { break };
             let from = next.max(log.local_start());
-            let read = log.read(from, log.stored(), LEND_BYTES_MAX, AtLeastOne::Yes).await;
+            let read = log.read(from, log.stored(), UPLOAD_RANGE_BYTES_MAX, AtLeastOne::Yes).await;
             if partition.generation() != generation || partition.next_upload_offset() != Some(next) {
                 continue;
             }
@@ -37,7 +37,7 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
                 Ok(read) => match partition.skip_deleted_records(read.base().unwrap_or(from)) {
                     QueueSpace::Available if read.is_empty() && next == from => QueueSpace::Blocked,
                     QueueSpace::Available => partition
-                        .enqueue_from_disk(&wal.replicas, read.bytes)
+                        .enqueue_from_disk(read.bytes)
                         .unwrap_or_else(|corruption| read_failed(&state, &partition, &corruption)),
                     QueueSpace::Blocked => QueueSpace::Blocked,
                 },
@@ -46,7 +46,7 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
         }
         state.is_uploading_from_disk.set(false);
         if space == QueueSpace::Available {
-            partition.mark_ready(&wal.replicas);
+            partition.schedule_upload();
         }
     })
     .detach();
@@ -54,7 +54,7 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
 
 /// Logs a failed read. The read is retried on every maintenance pass, so the message is rate-limited.
 fn read_failed(state: &PartitionWalState, partition: &Partition, error: &dyn Display) -> QueueSpace {
-    if let Some(failures) = state.disk_read_errors.record(1, clock()) {
+    if let Some(failures) = state.disk_read_errors.record(1, now().as_duration()) {
         error!(
             topic = partition.topic(), partition = %partition.key().partition, failures, %error,
             "failed to read records from disk for upload to the WAL"

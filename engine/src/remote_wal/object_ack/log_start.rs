@@ -35,7 +35,7 @@ pub(in crate::remote_wal) async fn commit(wal: Rc<RemoteWal>, partition: Rc<Part
     }
     let (log_start, retained_from) = (partition.log().start(), partition.wal_retained_from());
     let record = wal.replicas.with_image(|image| image.partition(&key).cloned());
-    let record = record.filter(|record| partition.leads_in(record.leader_epoch));
+    let record = record.filter(|record| partition.is_leader_in(record.leader_epoch));
     let record = record.ok_or(ErrorCode::NotLeaderOrFollower)?;
     let has_changed = record.log_start < log_start || has_expired_epoch(&record, retained_from);
     let Some(&Run { bucket, broker_epoch, incarnation, first_object, leader_epoch, start, .. }) =
@@ -59,7 +59,7 @@ pub(in crate::remote_wal) fn expire_epochs(wal: Rc<RemoteWal>) {
         return;
     }
     spawn(Class::Background, async move {
-        let mut partitions = wal.replicas.every_partition();
+        let mut partitions = wal.replicas.partitions();
         partitions.retain(|partition| can_expire_epoch(&wal, partition));
         if !partitions.is_empty() && wal.replicas.write_checkpoint().await {
             // A failed broker leaves many WAL epochs behind. Concurrent requests share one metadata log entry.

@@ -29,9 +29,8 @@ use tracing::{debug, info, warn};
 
 use super::backfill::wal_epochs_below;
 use crate::cluster::messages::{ControlMessage, RunPlace};
-use crate::partition::Partition;
-use crate::partition::follower::Cut;
 use crate::partition::remote_reader::RemoteAuxState;
+use crate::partition::{Partition, Truncation};
 use crate::remote_wal::messages::{CombinerMessage, HistoryOrder, HistoryPart, Missing};
 use crate::remote_wal::recovery::{MissingData, handle_missing};
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
@@ -114,7 +113,7 @@ pub(in crate::remote_wal) fn is_needed(record: &PartitionImage) -> bool {
 /// this broker has lost the leadership.
 pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<PartitionImage>) {
     let state = wal.state_or_default(&partition);
-    partition.begin_recovery(&wal.replicas);
+    partition.begin_recovery();
     spawn(Class::Foreground, async move {
         let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
         let (mut last_logged, mut backoff) = (String::new(), Backoff::new(INITIAL_RETRY_BACKOFF, MAX_RETRY_BACKOFF));
@@ -132,7 +131,7 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>,
         }
         state.recovered_epoch.set(None);
         partition.end_recovery();
-        wal.replicas.look_again(partition.key());
+        wal.replicas.request_reconcile(partition.key());
     })
     .detach();
 }
@@ -173,7 +172,9 @@ impl EpochOpener<'_> {
                 .replicas
                 .with_image(|image| image.partition(&key).is_some_and(|record| record.open_run().is_some()))
         };
-        self.wal.replicas.leads(&key, epoch) && !self.wal.replicas.stopping.get() && !is_open()
+        self.wal.replicas.is_assigned_leader(&key, epoch)
+            && !self.wal.replicas.context().lifecycle.is_stopping()
+            && !is_open()
     }
 
     async fn open(&self) -> Result<(), WalRecoveryError> {
@@ -338,7 +339,7 @@ impl EpochOpener<'_> {
                 Some(hole) => {
                     // The log holds no records before the gap, so it starts after the gap.
                     self.log_data_loss(at, hole.to);
-                    self.truncate(Cut::Anew(hole.to), None).await?;
+                    self.truncate(Truncation::FullyAndStartAt(hole.to)).await?;
                     at = hole.to;
                 }
             }
@@ -380,7 +381,7 @@ impl EpochOpener<'_> {
         let base = slices[0].header.base;
         if log.bytes() == 0 && base < at && log.start() == log.local_start() {
             // The empty log would start inside a batch. This cannot happen after a remote segment.
-            self.truncate(Cut::Anew(base), None).await?;
+            self.truncate(Truncation::FullyAndStartAt(base)).await?;
         }
         let end = slices.last().expect("the first missing slice is in the list").header.next;
         let lost = self.wal.slice_reader.append_slices(self.partition, slices, &|| self.check_still_opening()).await?;
@@ -391,11 +392,11 @@ impl EpochOpener<'_> {
     async fn truncate_to(&self, at: Offset) -> Result<(), WalRecoveryError> {
         let log = self.partition.log();
         if at < log.appended() {
-            self.truncate(Cut::To(at), None).await?;
+            self.truncate(Truncation::To(at)).await?;
         }
         if log.appended() < at {
             // The log started inside a batch, and truncation removed that whole batch.
-            self.truncate(Cut::Anew(at), None).await?;
+            self.truncate(Truncation::FullyAndStartAt(at)).await?;
         }
         Ok(())
     }
@@ -416,7 +417,7 @@ impl EpochOpener<'_> {
             }
         }
         let at = initial_state.as_ref().map_or(at, |reset| reset.at);
-        self.truncate(Cut::Anew(at), initial_state).await?;
+        self.truncate(initial_state.map_or(Truncation::FullyAndStartAt(at), Truncation::Reset)).await?;
         Ok(at)
     }
 
@@ -429,7 +430,7 @@ impl EpochOpener<'_> {
         let start = log.start().max(self.record.log_start).max(checkpoint.start);
         log.expect_older(start).await?;
         let reset = Anew { at: checkpoint.end, start, epochs, producers: Some(producers) };
-        self.truncate(Cut::Anew(checkpoint.end), Some(Box::new(reset))).await?;
+        self.truncate(Truncation::Reset(Box::new(reset))).await?;
         Ok(checkpoint.end)
     }
 
@@ -506,13 +507,13 @@ impl EpochOpener<'_> {
         warn!(topic, partition = %key.partition, %from, %to, "unclean election: records are missing from the WAL and are lost");
     }
 
-    async fn truncate(&self, truncation: Cut, initial_state: Option<Box<Anew>>) -> Result<(), WalRecoveryError> {
+    async fn truncate(&self, truncation: Truncation) -> Result<(), WalRecoveryError> {
         let (log, topic, key) = (self.partition.log(), self.partition.topic(), self.partition.key());
-        if matches!(truncation, Cut::To(_)) && is_planted(Planted::ForeignTailKept) {
+        if matches!(truncation, Truncation::To(_)) && is_planted(Planted::ForeignTailKept) {
             return Ok(());
         }
-        info!(topic, partition = %key.partition, end = %log.appended(), ?truncation, "truncating log to match the WAL");
-        Ok(self.partition.truncate_for_recovery(&self.wal.replicas, truncation, initial_state).await?)
+        info!(topic, partition = %key.partition, end = %log.appended(), %truncation, "truncating log to match the WAL");
+        Ok(self.partition.truncate_for_recovery(truncation).await?)
     }
 
     fn check_still_opening(&self) -> Result<(), WalRecoveryError> {

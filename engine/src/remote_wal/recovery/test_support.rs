@@ -16,7 +16,7 @@ use sakia_remote::key::{KeySpace, StreamId};
 use sakia_remote::pack::{BrokerSet, Offered, PackSettings, Packer, ReadyRange};
 use sakia_remote::store::SimulatedBucket;
 
-use crate::remote_wal::combiner::BucketState;
+use crate::partition::bucket_state::BucketState;
 use crate::remote_wal::combiner::bucket::Bucket;
 
 /// Returns a range that contains one record at offset `base`.

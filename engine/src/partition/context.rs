@@ -1,0 +1,190 @@
+//! The state that all partitions of a shard share.
+//!
+//! The context holds no strong reference to a partition or to a service, and it cannot look up a partition.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use sakia_config::{RetentionLimits, Settings, TopicSettings};
+use sakia_io::{LogRateLimiter, Reply, Sender, Signal, oneshot};
+use sakia_log::retention::RetentionSettings;
+use sakia_log::segment::RollSettings;
+use sakia_log::{LogError, LogSettings, Older};
+use sakia_metadata::image::WalAck;
+use sakia_protocol::ids::PartitionKey;
+use sakia_replication::{IsrProposal, WalIndex};
+use tracing::{error, warn};
+
+use super::fetcher_updates::FetcherUpdateQueue;
+use super::metadata_cache::MetadataCache;
+use super::metrics::ReplicaMetrics;
+use super::outgoing::OutgoingQueue;
+use super::remote_reader::RemoteReaderSlot;
+use super::tail_memory::TailMemory;
+use super::upload_queue::UploadQueue;
+use super::wal_hooks::WalHooks;
+use crate::placement::{Placement, ShardId};
+
+/// What the partitions of one shard share.
+pub(crate) struct PartitionContext {
+    pub(super) shard_id: ShardId,
+    pub(super) config: Arc<Settings>,
+    pub(super) metrics: Arc<ReplicaMetrics>,
+    pub(crate) metadata: MetadataCache,
+    pub(crate) lifecycle: Lifecycle,
+    pub(crate) log_dir: LogDirHandle,
+    pub(crate) tail_memory: TailMemory,
+    /// The locations of recent slices in WAL objects, from which leaders hand out references (R8).
+    pub(crate) wal_index: RefCell<WalIndex>,
+
+    /// Drained by the remote WAL service.
+    pub(crate) uploads: UploadQueue,
+    /// Sent to the replica fetchers.
+    pub(crate) fetcher_updates: FetcherUpdateQueue,
+    /// Drained by the replica manager. Each leader has at most `PENDING_ISR_MAX` proposals outstanding.
+    pub(crate) isr_proposals: OutgoingQueue<(PartitionKey, IsrProposal)>,
+
+    /// Implemented by the tiered storage service.
+    pub(crate) remote_reader: RemoteReaderSlot,
+    /// Implemented by the remote WAL service.
+    pub(crate) wal_hooks: WalHooks,
+
+    /// Shared because a bucket outage affects every partition at once. The key is the reason for entering direct
+    /// replication, or `None` for leaving it.
+    pub(super) direct_replication_log_limiter: LogRateLimiter<Option<&'static str>>,
+    last_generation: Cell<u64>,
+}
+
+impl PartitionContext {
+    /// Creates the context of one shard, with an equal share of the broker's memory budgets.
+    pub(crate) fn new(
+        shard_id: ShardId,
+        placement: Placement,
+        config: Arc<Settings>,
+        metrics: Arc<ReplicaMetrics>,
+        log_dir: LogDirHandle,
+        uploads: UploadQueue,
+    ) -> Self {
+        let shard_count = placement.shard_count();
+        Self {
+            shard_id,
+            metrics,
+            metadata: MetadataCache::new(config.clone()),
+            lifecycle: Lifecycle::default(),
+            log_dir,
+            tail_memory: TailMemory::new(config.tail_bytes / shard_count),
+            wal_index: RefCell::new(WalIndex::new(config.node_id, config.wal_index_bytes / shard_count)),
+            uploads,
+            fetcher_updates: FetcherUpdateQueue::default(),
+            isr_proposals: OutgoingQueue::default(),
+            remote_reader: RemoteReaderSlot::default(),
+            wal_hooks: WalHooks::default(),
+            direct_replication_log_limiter: LogRateLimiter::default(),
+            last_generation: Cell::new(0),
+            config,
+        }
+    }
+
+    /// Returns a generation that no partition of this shard has had, not even a deleted one with the same key (R7).
+    pub(super) fn next_generation(&self) -> u64 {
+        self.last_generation.set(self.last_generation.get() + 1);
+        self.last_generation.get()
+    }
+
+    /// Returns whether this broker is a read replica.
+    pub(crate) fn is_read_replica(&self) -> bool {
+        self.config.wal.copies_kept.is_some()
+    }
+
+    /// Derives the config of a local log from that of its topic.
+    pub(crate) fn log_config(&self, topic: &TopicSettings) -> LogSettings {
+        let RetentionLimits { bytes, age } = topic.kept_on_disks();
+        let (mut retention, mut segment_age) = (RetentionSettings { bytes, age }, topic.segment_age);
+        if let Some(read_replica_retention) = self.config.wal.copies_kept {
+            // A read replica keeps records only briefly, so its segments must roll in time to be deleted.
+            retention.age = Some(retention.age.map_or(read_replica_retention, |age| age.min(read_replica_retention)));
+            segment_age = segment_age.min(read_replica_retention / 2);
+        }
+        // WAL objects are deleted in order, and only closed segments are copied to tiered storage. A single record in
+        // the active segment of a quiet partition would therefore pin every later object (R22).
+        let pins_wal_objects = topic.wal_ack == WalAck::Object && topic.copies_to_tier();
+        let never = i64::MAX.unsigned_abs();
+        LogSettings {
+            roll: RollSettings { bytes: u32::try_from(topic.segment_bytes).unwrap_or(u32::MAX), age: segment_age },
+            open_max: pins_wal_objects.then_some(self.config.wal.retention),
+            retention,
+            older: if topic.tier { Older::InTier } else { Older::Gone },
+            deletes_copied_only: topic.copies_to_tier(),
+            timestamp_type: topic.timestamp_type,
+            flush_messages: (topic.flush_records != never).then_some(topic.flush_records),
+            flush_age: (topic.flush_age != Duration::from_millis(never)).then_some(topic.flush_age),
+        }
+    }
+}
+
+/// Whether the shard is giving up its leaderships or stopping.
+#[derive(Default)]
+pub(crate) struct Lifecycle {
+    /// The number of broker-wide leadership transfers in progress. The one that precedes a shutdown never ends.
+    leadership_transfers: Cell<u32>,
+    is_stopping: Cell<bool>,
+}
+
+impl Lifecycle {
+    /// Returns whether the broker is transferring all of its leaderships, in which case leaders reject produces.
+    pub(crate) fn is_transferring_leadership(&self) -> bool {
+        self.leadership_transfers.get() > 0
+    }
+
+    pub(crate) fn begin_leadership_transfer(&self) {
+        self.leadership_transfers.set(self.leadership_transfers.get() + 1);
+    }
+
+    pub(crate) fn end_leadership_transfer(&self) {
+        let remaining = self.leadership_transfers.get().checked_sub(1);
+        self.leadership_transfers.set(remaining.expect("a leadership transfer must be in progress"));
+    }
+
+    /// Returns whether the shard is stopping, in which case no partition takes a new role.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.get()
+    }
+
+    pub(crate) fn begin_stop(&self) {
+        self.is_stopping.set(true);
+    }
+}
+
+/// A shard's connection to the task that owns the log directory and its checkpoint files.
+pub(crate) struct LogDirHandle {
+    /// Requests that the checkpoint files be written.
+    pub(crate) checkpoint_requests: Sender<Reply<()>>,
+    /// Set when a write or sync in the directory has failed. Shared by all shards.
+    pub(crate) has_failed: Arc<AtomicBool>,
+    /// Stops the process when raised.
+    pub(crate) fatal_error: Signal,
+}
+
+impl LogDirHandle {
+    /// Writes the checkpoint files now. Returns `false` if the process stops first.
+    pub(crate) async fn write_checkpoint(&self) -> bool {
+        let (reply, written) = oneshot();
+        self.checkpoint_requests.send(reply).await.is_ok() && written.await.is_some()
+    }
+
+    /// Reports a log error, and stops the process if the directory has failed (R6). A broker has only one log directory,
+    /// so it could serve nothing anyway.
+    pub(crate) fn report_error(&self, key: PartitionKey, error: &LogError) {
+        match error {
+            LogError::Closed => {}
+            LogError::Offline(reason) => {
+                error!(partition = %key, %reason, "log directory failed; stopping the broker");
+                self.has_failed.store(true, Ordering::Relaxed);
+                self.fatal_error.raise();
+            }
+            _ => warn!(partition = %key, %error, "log operation failed"),
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Metrics and log messages for followers that fall back from the remote WAL to direct replication (R12).
+//!
+//! While a failing bucket is being probed, a follower alternates between references and records every few milliseconds.
+//! The metrics count every fallback. The log reports only the start of an episode and, once references have worked for
+//! [`STABLE_PERIOD`], its end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use sakia_metrics::Waits;
+use sakia_protocol::ids::BrokerId;
+use sakia_replication::BytesReason;
+use tracing::{debug, info};
+
+use super::{Partition, clock};
+
+/// How long a follower must replicate through the remote WAL before its episode of direct replication has ended.
+const STABLE_PERIOD: Duration = Duration::from_secs(2);
+
+/// The followers of one leader that receive records although the partition is uploaded. Bounded by its replicas.
+#[derive(Default)]
+pub(super) struct DirectReplication {
+    followers: BTreeSet<BrokerId>,
+    /// Counts the partition in the fallback gauge while `followers` is not empty.
+    gauge: Option<Waits>,
+    episodes: Episodes,
+}
+
+impl DirectReplication {
+    /// Records that `follower` was sent records instead of references.
+    pub(super) fn enter(&mut self, partition: &Partition, follower: BrokerId, reason: BytesReason) {
+        if !self.followers.insert(follower) {
+            return;
+        }
+        let (context, reason) = (&partition.context, reason_label(reason));
+        context.metrics.fallbacks.with(&[reason]).increment();
+        self.gauge.get_or_insert_with(|| Waits::new(&context.metrics.fallback_partitions));
+        if self.episodes.begin(follower) {
+            let (topic, partition) = (&partition.topic, partition.key.partition);
+            match context.direct_replication_log_limiter.record_for(Some(reason), 1, clock()) {
+                Some(occurrences) => {
+                    info!(%topic, %partition, %follower, reason, occurrences, "follower entered direct replication");
+                }
+                None => debug!(%topic, %partition, %follower, reason, "follower entered direct replication"),
+            }
+        }
+    }
+
+    /// Records that `follower` was sent references, has caught up, or is no longer live.
+    pub(super) fn leave(&mut self, follower: BrokerId) {
+        if self.followers.remove(&follower) {
+            self.episodes.pause(follower, clock());
+            if self.followers.is_empty() {
+                self.gauge = None;
+            }
+        }
+    }
+
+    /// Calls [`Self::leave`] for every follower that is no longer live.
+    pub(super) fn retain_live(&mut self, is_live: impl Fn(&BrokerId) -> bool) {
+        let gone: Vec<BrokerId> = self.followers.iter().copied().filter(|follower| !is_live(follower)).collect();
+        gone.into_iter().for_each(|follower| self.leave(follower));
+    }
+
+    /// Logs the episodes that have ended. Called periodically.
+    pub(super) fn log_ended_episodes(&mut self, partition: &Partition, now: Duration) {
+        let limiter = &partition.context.direct_replication_log_limiter;
+        let (topic, partition) = (&partition.topic, partition.key.partition);
+        for follower in self.episodes.take_ended(now) {
+            match limiter.record_for(None, 1, now) {
+                Some(occurrences) => {
+                    info!(%topic, %partition, %follower, occurrences, "follower left direct replication")
+                }
+                None => debug!(%topic, %partition, %follower, "follower left direct replication"),
+            }
+        }
+    }
+}
+
+/// The followers that are in an episode of direct replication, each with the time since which it needed no records.
+#[derive(Default, Debug)]
+struct Episodes(BTreeMap<BrokerId, Option<Duration>>);
+
+impl Episodes {
+    /// Returns whether this starts a new episode.
+    fn begin(&mut self, follower: BrokerId) -> bool {
+        self.0.insert(follower, None).is_none()
+    }
+
+    fn pause(&mut self, follower: BrokerId, now: Duration) {
+        if let Some(since) = self.0.get_mut(&follower) {
+            since.get_or_insert(now);
+        }
+    }
+
+    fn take_ended(&mut self, now: Duration) -> Vec<BrokerId> {
+        let has_ended = |since: &Option<Duration>| since.is_some_and(|since| now >= since + STABLE_PERIOD);
+        self.0.extract_if(.., |_, since| has_ended(since)).map(|(follower, _)| follower).collect()
+    }
+}
+
+fn reason_label(reason: BytesReason) -> &'static str {
+    match reason {
+        BytesReason::NoReferences => "no_references",
+        BytesReason::BytesUntil => "asked",
+        BytesReason::Behind => "behind",
+        BytesReason::UploadLate => "upload_late",
+        BytesReason::NoProgress => "no_progress",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_probes_of_a_failing_bucket_are_one_episode() {
+        let mut episodes = Episodes::default();
+        let follower = BrokerId::new(2);
+        let mut logged = Vec::new();
+        for probe in 0..100 {
+            let now = Duration::from_millis(probe * 20);
+            if episodes.begin(follower) {
+                logged.push((now, "begin"));
+            }
+            episodes.pause(follower, now + Duration::from_millis(10));
+            logged.extend(episodes.take_ended(now).into_iter().map(|_| (now, "end")));
+        }
+        let last = Duration::from_millis(99 * 20 + 10);
+        assert!(episodes.take_ended(last + STABLE_PERIOD - Duration::from_millis(1)).is_empty());
+        assert_eq!(episodes.take_ended(last + STABLE_PERIOD), [follower]);
+        assert_eq!(logged, [(Duration::ZERO, "begin")]);
+        assert!(episodes.begin(follower), "the next outage is a new episode");
+    }
+}

@@ -1,0 +1,72 @@
+//! Updates from follower partitions to the replica fetchers, which may run on other shards.
+//!
+//! A partition never waits for a fetcher. It queues its update, and one task per shard sends the queue. An update that
+//! finds the mailbox full stays queued, so none is lost. The queue holds at most one update per leader and partition.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sakia_io::sync::notify::Wake;
+use sakia_io::{Sender, TrySendError, sleep};
+use sakia_protocol::ids::{BrokerId, PartitionKey};
+
+use super::messages::{FetcherMessage, FetcherUpdate};
+use crate::placement::Placement;
+
+/// The delay before updates are offered again to a mailbox that was full.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// What an update refers to. A newer update with the same subject supersedes an older one.
+///
+/// `Session` sorts last, so that a new fetch session starts from the offsets that were queued with it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Subject {
+    Partition(PartitionKey),
+    Session,
+}
+
+/// The updates that a shard has not yet sent to replica fetchers.
+#[derive(Default)]
+pub(crate) struct FetcherUpdateQueue {
+    updates: RefCell<BTreeMap<(BrokerId, Subject), FetcherMessage>>,
+    pushed: Wake,
+}
+
+impl FetcherUpdateQueue {
+    /// Queues an update for the fetcher that replicates from `leader`.
+    pub(super) fn push(&self, leader: BrokerId, message: FetcherMessage) {
+        let subject = match &message {
+            FetcherMessage::Follow(state) => Subject::Partition(state.key),
+            FetcherMessage::Unfollow { key, .. } => Subject::Partition(*key),
+            FetcherMessage::NewSession => Subject::Session,
+        };
+        self.updates.borrow_mut().insert((leader, subject), message);
+        self.pushed.wake();
+    }
+
+    /// Sends queued updates for as long as the shard runs. `fetchers` has one sender per shard.
+    pub(crate) async fn run_send_loop(&self, fetchers: Arc<[Sender<FetcherUpdate>]>, placement: Placement) {
+        loop {
+            self.pushed.wait().await;
+            while !self.try_send_all(&fetchers, placement) {
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    /// Returns `false` if some updates stay queued because a mailbox is full.
+    fn try_send_all(&self, fetchers: &[Sender<FetcherUpdate>], placement: Placement) -> bool {
+        let mut unsent = BTreeMap::new();
+        for ((leader, subject), message) in self.updates.take() {
+            let mailbox = &fetchers[placement.fetcher(leader).index()];
+            if let Err(TrySendError::Full(update)) = mailbox.try_send(FetcherUpdate { leader, message }) {
+                unsent.insert((leader, subject), update.message);
+            }
+        }
+        let is_done = unsent.is_empty();
+        self.updates.replace(unsent);
+        is_done
+    }
+}

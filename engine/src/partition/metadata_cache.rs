@@ -1,0 +1,179 @@
+//! A shard's copy of the cluster metadata, and the topic configs derived from it.
+//!
+//! Only the replica manager updates the cache, so that every change is followed by a reconciliation of roles.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use sakia_config::internal_topics::{OFFSETS_TOPIC, WAL_METADATA_TOPIC};
+use sakia_config::{CleanupPolicy, Settings, TopicSettings};
+use sakia_io::Signal;
+use sakia_metadata::image::{BrokerImage, Standing, TopicImage};
+use sakia_metadata::{Event, Image};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, PartitionKey, TopicId};
+use sakia_remote::tier::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
+use tracing::warn;
+
+/// The cluster metadata as one shard has applied it.
+pub(crate) struct MetadataCache {
+    config: Arc<Settings>,
+    image: RefCell<Image>,
+    /// The index of the last applied metadata entry, or `None` before the first image.
+    index: Cell<Option<MetadataIndex>>,
+    /// Raised when the first image arrives.
+    loaded: Signal,
+    /// Parsed topic configs. Cleared whenever any config changes.
+    topic_configs: RefCell<BTreeMap<TopicId, Rc<TopicSettings>>>,
+}
+
+impl MetadataCache {
+    pub(crate) fn new(config: Arc<Settings>) -> Self {
+        Self {
+            config,
+            image: RefCell::default(),
+            index: Cell::new(None),
+            loaded: Signal::new(),
+            topic_configs: RefCell::default(),
+        }
+    }
+
+    /// Replaces the image and returns the previous one.
+    pub(crate) fn replace_image(&self, index: MetadataIndex, image: Image) -> Image {
+        let previous = self.image.replace(image);
+        self.topic_configs.borrow_mut().clear();
+        self.index.set(Some(index));
+        self.loaded.raise();
+        previous
+    }
+
+    /// Applies one event of the metadata entry at `index`. Call [`Self::set_index`] after the entry's last event.
+    pub(crate) fn apply(&self, index: MetadataIndex, event: &Event) {
+        self.image.borrow_mut().apply(index, event);
+        if matches!(event, Event::ConfigsSet(_) | Event::TopicDeleted(_)) {
+            self.topic_configs.borrow_mut().clear();
+        }
+    }
+
+    pub(crate) fn set_index(&self, index: MetadataIndex) {
+        self.index.set(Some(index));
+    }
+
+    /// Returns the index of the last applied metadata entry, or `None` before the first image.
+    pub(crate) fn index(&self) -> Option<MetadataIndex> {
+        self.index.get()
+    }
+
+    /// Waits for the first image. No request is served before then, because every topic would appear not to exist.
+    pub(crate) async fn wait_until_loaded(&self) {
+        if self.index.get().is_none() {
+            self.loaded.wait().await;
+            // Waiting consumes the signal, so pass it on to the next waiter.
+            self.loaded.raise();
+        }
+    }
+
+    pub(crate) fn with_image<T>(&self, read: impl FnOnce(&Image) -> T) -> T {
+        read(&self.image.borrow())
+    }
+
+    /// Returns the effective config of a topic: its overrides on top of the broker's defaults.
+    pub(crate) fn topic_config(&self, topic: &TopicImage) -> Rc<TopicSettings> {
+        if let Some(cached) = self.topic_configs.borrow().get(&topic.id) {
+            return cached.clone();
+        }
+        let config = Rc::new(self.resolve_topic_config(topic));
+        self.topic_configs.borrow_mut().insert(topic.id, config.clone());
+        config
+    }
+
+    fn resolve_topic_config(&self, topic: &TopicImage) -> TopicSettings {
+        let defaults = &self.config.topic_defaults;
+        let defaults = match topic.name.as_str() {
+            // WAL metadata records are useful only as long as the objects that they describe exist.
+            WAL_METADATA_TOPIC => defaults.kept_for(self.config.wal.retention),
+            // Kafka compacts this topic, so retention configs are accepted but never delete committed offsets.
+            OFFSETS_TOPIC => TopicSettings { cleanup: CleanupPolicy::Retain, ..defaults.clone() },
+            // Remote segments cannot be found without their events, so only the topic's own config may expire them.
+            TIER_METADATA_TOPIC => TopicSettings { retention: None, retention_bytes: None, ..defaults.clone() },
+            _ => defaults.clone(),
+        };
+        // The controller validated every override, so any that is rejected here was written by a newer version.
+        let (mut config, rejected) = defaults.with_committed(&topic.configs);
+        for error in rejected {
+            warn!(topic = topic.name, %error, "ignoring a topic config that this broker does not support");
+        }
+        // Leaders must acknowledge by the same value that the controller uses for elections.
+        let min_insync = self.with_image(|image| image.topic_config(topic, "min.insync.replicas")?.parse().ok());
+        config.min_insync = min_insync.unwrap_or(config.min_insync);
+        if topic.name == TIER_METADATA_TOPIC {
+            // No topic config may lower this. A leader caps it at the partition's number of replicas.
+            config.min_insync = config.min_insync.max(TIER_METADATA_MIN_INSYNC_REPLICAS);
+        }
+        config
+    }
+
+    /// Returns this broker's epoch, or `None` while the broker is fenced or unregistered.
+    pub(crate) fn unfenced_broker_epoch(&self) -> Option<BrokerEpoch> {
+        self.with_image(|image| {
+            let broker = image.brokers.get(&self.config.node_id)?;
+            (broker.standing != Standing::Fenced).then_some(broker.epoch)
+        })
+    }
+
+    /// Returns this broker's epoch even if the broker is fenced, or `None` while it is unregistered.
+    pub(crate) fn broker_epoch(&self) -> Option<BrokerEpoch> {
+        self.with_image(|image| Some(image.brokers.get(&self.config.node_id)?.epoch))
+    }
+
+    /// Returns the brokers that may join an ISR, which are those that are neither fenced nor shutting down.
+    pub(crate) fn live_brokers(&self) -> BTreeMap<BrokerId, BrokerEpoch> {
+        self.with_image(|image| {
+            let live = image.brokers.iter().filter(|(_, broker)| broker.standing == Standing::Active);
+            live.map(|(id, broker)| (*id, broker.epoch)).collect()
+        })
+    }
+
+    /// Returns whether `broker` is registered as a read replica with this broker epoch.
+    pub(crate) fn is_read_replica(&self, broker: BrokerId, epoch: Option<BrokerEpoch>) -> bool {
+        self.with_image(|image| {
+            epoch.and_then(|epoch| image.broker_at(broker, epoch)).is_some_and(BrokerImage::is_read_replica)
+        })
+    }
+
+    /// Returns whether traffic to `broker` crosses zones. Returns `false` if either broker has no rack.
+    pub(crate) fn is_in_other_zone(&self, broker: BrokerId) -> bool {
+        let Some(own_rack) = &self.config.rack else { return false };
+        self.with_image(|image| {
+            image.brokers.get(&broker).and_then(|broker| broker.rack.as_ref()).is_some_and(|rack| rack != own_rack)
+        })
+    }
+
+    /// Returns the id, host, port and rack of each distinct registered broker in `brokers`.
+    pub(crate) fn endpoints(&self, mut brokers: Vec<BrokerId>) -> Vec<(BrokerId, String, u16, Option<String>)> {
+        brokers.sort_unstable();
+        brokers.dedup();
+        self.with_image(|image| {
+            let endpoints = brokers.iter().filter_map(|id| {
+                let broker = image.brokers.get(id)?;
+                let listener = broker.listeners.first()?;
+                Some((*id, listener.host.clone(), listener.port, broker.rack.clone()))
+            });
+            endpoints.collect()
+        })
+    }
+
+    /// Returns the current leader of a partition and its leader epoch.
+    pub(crate) fn leader_of(&self, key: &PartitionKey) -> Option<(BrokerId, LeaderEpoch)> {
+        self.with_image(|image| {
+            let partition = image.partition(key)?;
+            Some((partition.leader?, partition.leader_epoch))
+        })
+    }
+
+    /// Returns whether the controller may assume that the local replica has every acknowledged record.
+    pub(crate) fn is_eligible_leader(&self, key: &PartitionKey) -> bool {
+        self.with_image(|image| image.partition(key).is_none_or(|record| record.is_eligible(self.config.node_id)))
+    }
+}

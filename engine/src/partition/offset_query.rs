@@ -1,0 +1,103 @@
+//! Offset lookups for ListOffsets and OffsetForLeaderEpoch. As in Kafka, only the leader serves them.
+
+use sakia_log::TimestampQuery;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_view::Isolation;
+use sakia_protocol::ids::{LeaderEpoch, Offset};
+use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LARGEST, LATEST, LATEST_TIERED};
+
+use super::Partition;
+use super::messages::{LogAnswer, Question, Refusal, TierSearch};
+use super::read::read_error_code;
+
+impl Partition {
+    /// Looks up an offset, after validating the client's `current_leader_epoch`.
+    pub(crate) async fn query_offset(&self, current_leader_epoch: Option<LeaderEpoch>, query: Question) -> LogAnswer {
+        if !self.is_leader() {
+            return error(ErrorCode::NotLeaderOrFollower);
+        }
+        if let Err(code) = self.check_leader_epoch(current_leader_epoch) {
+            return error(code);
+        }
+        let (timestamp, isolation, search) = match query {
+            Question::EndOfEpoch { epoch } => return LogAnswer::Epoch(self.log.end_of_epoch(epoch)),
+            Question::End => return self.offset_result(None, Some(self.log.stored())),
+            Question::OffsetFor { timestamp, isolation, search } => (timestamp, isolation, search),
+        };
+        let offset = match timestamp {
+            LATEST => return self.latest_offset(isolation),
+            EARLIEST => Some(self.log.start()),
+            EARLIEST_LOCAL => Some(self.log.local_start()),
+            LATEST_TIERED | EARLIEST_PENDING_UPLOAD if !self.is_tiered() => None,
+            // Until the remote segment metadata is loaded, too little would appear to be copied. Clients retry.
+            LATEST_TIERED | EARLIEST_PENDING_UPLOAD if !self.is_remote_metadata_loaded() => {
+                return error(ErrorCode::OffsetNotAvailable);
+            }
+            LATEST_TIERED => self.copied_end().and_then(Offset::previous),
+            EARLIEST_PENDING_UPLOAD => {
+                let log_start = self.log.start();
+                let pending = self.copied_end().or((self.log.local_start() == log_start).then_some(log_start));
+                pending.map(|pending| pending.max(log_start))
+            }
+            LARGEST => return self.offset_for_timestamp(TimestampQuery::Max, isolation, &search).await,
+            _ => return self.offset_for_timestamp(TimestampQuery::At(timestamp), isolation, &search).await,
+        };
+        self.offset_result(None, offset)
+    }
+
+    /// Fails until the high watermark has reached the start of the leader epoch, because it may be below the one that
+    /// the previous leader reported (KIP-207).
+    fn latest_offset(&self, isolation: Isolation) -> LogAnswer {
+        let Some(leader) = self.leader() else { return error(ErrorCode::NotLeaderOrFollower) };
+        let high_watermark = leader.state.high_watermark();
+        if high_watermark < leader.state.epoch_start() {
+            return error(ErrorCode::OffsetNotAvailable);
+        }
+        let offset = Some(self.visible_end(high_watermark, isolation));
+        LogAnswer::Offset { timestamp: None, offset, epoch: Some(leader.state.leader_epoch()) }
+    }
+
+    async fn offset_for_timestamp(
+        &self,
+        query: TimestampQuery,
+        isolation: Isolation,
+        search: &TierSearch,
+    ) -> LogAnswer {
+        if self.log.lacks_older() {
+            // The match may be among the records that are still being backfilled. Clients retry.
+            return error(ErrorCode::OffsetNotAvailable);
+        }
+        // The local log is searched first, so that a segment that is deleted meanwhile is found in tiered storage.
+        let local = self.log.offset_for_timestamp(query, self.visible_end(self.high_watermark.get(), isolation)).await;
+        let min_remote_timestamp_ms = match (query, &local) {
+            (TimestampQuery::At(timestamp_ms), _) => Some(timestamp_ms),
+            // A remote record with the same timestamp comes first and wins.
+            (TimestampQuery::Max, Ok(Some((max_timestamp_ms, _)))) => Some(*max_timestamp_ms),
+            (TimestampQuery::Max, Ok(None)) if self.log.local_start() == self.log.appended() => Some(0),
+            // As in Kafka, there is no result while the local record with the largest timestamp is uncommitted.
+            (TimestampQuery::Max, _) => None,
+        };
+        let remote = match min_remote_timestamp_ms {
+            Some(timestamp_ms) => self.search_tier(query, timestamp_ms, search).await,
+            None => Ok(None),
+        };
+        match (remote, local) {
+            (Err(code), _) => error(code),
+            (Ok(Some((timestamp, offset))), _) | (Ok(None), Ok(Some((timestamp, offset)))) => {
+                self.offset_result(Some(timestamp), Some(offset))
+            }
+            (Ok(None), Ok(None)) => self.offset_result(None, None),
+            (Ok(None), Err(error)) => {
+                LogAnswer::Refused(Refusal::with_message(read_error_code(&error), error.to_string()))
+            }
+        }
+    }
+
+    fn offset_result(&self, timestamp: Option<i64>, offset: Option<Offset>) -> LogAnswer {
+        LogAnswer::Offset { timestamp, offset, epoch: offset.and_then(|offset| self.log.epoch_at(offset)) }
+    }
+}
+
+fn error(code: ErrorCode) -> LogAnswer {
+    LogAnswer::Refused(Refusal::code(code))
+}

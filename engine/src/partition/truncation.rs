@@ -1,0 +1,164 @@
+//! Log truncation, for a follower that diverges from its leader and for a new leader that recovers from the remote WAL.
+//!
+//! A truncation always runs to completion, even if the replica loses its role meanwhile: dropping it halfway would take
+//! the log offline. No new role starts until it has ended.
+
+use std::fmt;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::{Class, sleep, spawn};
+use sakia_log::{Anew, LogError};
+use sakia_protocol::ids::Offset;
+use sakia_protocol::planted::{Planted, is_planted};
+use tracing::{error, info, warn};
+
+use super::Partition;
+use super::messages::FetcherMessage;
+
+/// How often a replica with a corrupt log checks whether it is still eligible to lead.
+const ELIGIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How often such a replica logs that it is still waiting.
+const ELIGIBILITY_LOG_INTERVAL: Duration = Duration::from_mins(1);
+
+/// What to remove from a log.
+pub(crate) enum Truncation {
+    /// Remove the records at and after this offset.
+    To(Offset),
+    /// Remove all records and continue at this offset.
+    FullyAndStartAt(Offset),
+    /// Remove all records and continue with restored leader epochs and producer state. Earlier records are in tiered
+    /// storage or in the remote WAL.
+    Reset(Box<Anew>),
+}
+
+impl Truncation {
+    /// Returns the offset at which the log restarts, or `None` if it keeps a prefix of its records.
+    fn restart_offset(&self) -> Option<Offset> {
+        match self {
+            Self::To(_) => None,
+            Self::FullyAndStartAt(offset) => Some(*offset),
+            Self::Reset(reset) => Some(reset.at),
+        }
+    }
+}
+
+impl fmt::Display for Truncation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::To(offset) => write!(f, "to offset {offset}"),
+            Self::FullyAndStartAt(offset) => write!(f, "fully, restarting at offset {offset}"),
+            Self::Reset(reset) => write!(f, "fully, restarting at offset {} with restored state", reset.at),
+        }
+    }
+}
+
+impl Partition {
+    /// Starts to truncate a follower's log in a new generation. Fetching stops until the truncation has succeeded.
+    pub(crate) fn truncate_as_follower(self: &Rc<Self>, truncation: Truncation) {
+        let Some(mut follower) = self.follower_mut() else { return };
+        follower.discard_pending();
+        let unfollow = FetcherMessage::Unfollow { key: self.key, generation: self.generation.get() };
+        self.context.fetcher_updates.push(follower.state.leader(), unfollow);
+        drop(follower);
+
+        let generation = self.begin_generation();
+        self.role.borrow_mut().begin_truncation();
+        let partition = self.clone();
+        spawn(Class::Foreground, async move {
+            match partition.run_truncation(truncation, generation).await {
+                Ok(()) => {}
+                Err(error @ (LogError::Closed | LogError::Offline(_))) => {
+                    partition.context.log_dir.report_error(partition.key, &error);
+                }
+                Err(error) => partition.replace_corrupt_log(generation, &error).await,
+            }
+        })
+        .detach();
+    }
+
+    /// Truncates the log of a recovering replica. The returned future must not be dropped before it completes.
+    ///
+    /// # Errors
+    /// Returns the log's error, or [`LogError::Closed`] if the broker stops before the checkpoint is written.
+    pub(crate) async fn truncate_for_recovery(&self, truncation: Truncation) -> Result<(), LogError> {
+        self.role.borrow_mut().begin_truncation();
+        self.run_truncation(truncation, self.generation.get()).await
+    }
+
+    /// Waits until no truncation is in progress.
+    pub(crate) async fn wait_for_truncation(&self) {
+        loop {
+            let Some(ended) = self.role.borrow_mut().watch_truncation() else { return };
+            ended.await;
+        }
+    }
+
+    /// Truncates the log and leaves the `Truncating` role, whether or not that succeeds.
+    async fn run_truncation(&self, truncation: Truncation, generation: u64) -> Result<(), LogError> {
+        let restart_offset = truncation.restart_offset();
+        let result = self.truncate_log(truncation).await;
+        if result.is_ok() {
+            self.on_truncated(restart_offset, generation);
+        }
+        self.role.borrow_mut().end_truncation();
+        result
+    }
+
+    async fn truncate_log(&self, truncation: Truncation) -> Result<(), LogError> {
+        match truncation {
+            Truncation::To(offset) => self.log.truncate(offset).await?,
+            Truncation::FullyAndStartAt(offset) => self.log.restart_empty(offset).await?,
+            Truncation::Reset(reset) => self.log.restart(*reset).await?,
+        }
+        // This applies even if the role has ended, because the next role starts from this high watermark.
+        self.high_watermark.set(self.high_watermark.get().min(self.log.appended()).max(self.log.start()));
+        // The next startup validates the log against the checkpointed high watermark and recovery point, so the lowered
+        // values must be on disk before anything is appended.
+        if self.context.log_dir.write_checkpoint().await { Ok(()) } else { Err(LogError::Closed) }
+    }
+
+    fn on_truncated(&self, restart_offset: Option<Offset>, generation: u64) {
+        let log_end_offset = self.log.appended();
+        if !is_planted(Planted::IndexNotCut) {
+            let removed = self.context.wal_index.borrow_mut().cut_end(self.key, log_end_offset);
+            self.context.wal_hooks.slices_discarded(removed);
+        }
+        let Some(mut follower) = self.follower_mut().filter(|_| generation == self.generation.get()) else { return };
+        match restart_offset {
+            None => follower.state.on_truncated(log_end_offset, generation),
+            Some(offset) => self.advance_high_watermark(follower.state.on_restarted(offset, generation)),
+        }
+        follower.update_fetcher(self);
+    }
+
+    /// Empties a follower's log that cannot be truncated because the records below the truncation offset are corrupt.
+    ///
+    /// The diverging records are still in the log, so the follower cannot fetch. It must not empty its log at once
+    /// either, because the controller could elect it as a replica that has every acknowledged record. It therefore waits
+    /// until the leader has removed it from the ISR, which takes `replica.lag.time.max.ms`.
+    ///
+    /// The wait ends with the generation. The next role then encounters the same corruption.
+    async fn replace_corrupt_log(self: &Rc<Self>, generation: u64, error: &LogError) {
+        let (topic, partition) = (&self.topic, self.key.partition);
+        error!(%topic, %partition, %error, "failed to truncate log; it will be replaced once this replica is out of sync");
+        let mut since_logged = Duration::ZERO;
+        loop {
+            if generation != self.generation.get() || self.context.lifecycle.is_stopping() {
+                return;
+            }
+            if !self.context.metadata.is_eligible_leader(&self.key) {
+                break;
+            }
+            if since_logged >= ELIGIBILITY_LOG_INTERVAL {
+                since_logged = Duration::ZERO;
+                warn!(%topic, %partition, %error, "cannot replace corrupt log while this replica is eligible to lead");
+            }
+            sleep(ELIGIBILITY_POLL_INTERVAL).await;
+            since_logged += ELIGIBILITY_POLL_INTERVAL;
+        }
+        info!(%topic, %partition, "discarding corrupt log and replicating the partition from the leader again");
+        self.truncate_as_follower(Truncation::FullyAndStartAt(self.log.start()));
+    }
+}

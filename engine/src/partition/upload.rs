@@ -1,0 +1,168 @@
+//! The leader's uploads to the remote WAL: turning appended records into ranges, and handling the results.
+//!
+//! This file covers best-effort uploads, which only serve replication. `object_ack` covers uploads that acknowledge
+//! writes.
+
+use std::time::Duration;
+
+use sakia_config::internal_topics::WAL_METADATA_TOPIC;
+use sakia_log::Lent;
+use sakia_metadata::image::WalAck;
+use sakia_remote::pack::ReadyRange;
+use sakia_replication::upload::GaveUp;
+use sakia_replication::{LeaderState, UploadProgress};
+
+use super::direct_replication::DirectReplication;
+use super::leader::Leader;
+use super::messages::{PublishedSlice, ReturnedRange};
+use super::object_ack::WalEpochProgress;
+use super::upload_queue::UploadStream;
+use super::{Partition, clock};
+
+/// The maximum size of one range. More appended data is split into several ranges.
+pub(crate) const UPLOAD_RANGE_BYTES_MAX: usize = 1 << 20;
+
+/// Whether a WAL epoch is missing records that are no longer in memory.
+#[must_use]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum DiskBacklog {
+    None,
+    /// The caller must read the records and pass them to [`Partition::enqueue_from_disk`].
+    Pending,
+}
+
+impl Leader {
+    /// Puts the partition in the upload queue, unless it is already there or is not uploaded.
+    pub(super) fn schedule_upload(&mut self, partition: &Partition) {
+        if self.upload.is_some() && !self.is_upload_scheduled {
+            self.is_upload_scheduled = true;
+            partition.context.uploads.scheduled.push(partition.key);
+        }
+    }
+
+    /// Applies a change of the topic config or of the replicas to future appends. Ranges that were already enqueued are
+    /// still uploaded, and followers replicate directly until they reach the first uploaded record (R12).
+    pub(super) fn start_or_stop_uploads(&mut self, partition: &Partition) {
+        let metadata = &partition.context.metadata;
+        let replicas = metadata.with_image(|image| image.partition(&partition.key).map(|record| record.replicas.len()));
+        let should_upload = partition.should_upload(self.wal_epoch, replicas.unwrap_or(0));
+        if should_upload != self.upload.is_some() {
+            // Direct replication counts as a fallback only while the partition is uploaded.
+            self.direct_replication = DirectReplication::default();
+            self.upload = should_upload.then(|| partition.begin_uploads());
+            partition.wake_replica_fetches();
+        }
+    }
+
+    /// Falls back to direct replication for records whose upload has taken too long (R12).
+    pub(super) fn abandon_overdue_uploads(&mut self, partition: &Partition, now: Duration) {
+        if self
+            .upload
+            .as_mut()
+            .is_some_and(|upload| upload.give_up_if_due(partition.log.appended(), now) == GaveUp::Yes)
+        {
+            partition.wake_replica_fetches();
+        }
+    }
+
+    fn enqueue_best_effort(&mut self, partition: &Partition) {
+        let (Some(upload), log) = (&mut self.upload, &partition.log) else { return };
+        while let Some(lease) = log.lend(upload.lent(), UPLOAD_RANGE_BYTES_MAX) {
+            upload.lend(lease.next, clock());
+            partition.push_range(UploadStream::BestEffort, &self.state, lease);
+        }
+        if upload.lent() < log.appended() {
+            // The records have left memory. They are never uploaded, and followers receive them directly (R12).
+            upload.skip_to(log.appended());
+        }
+    }
+}
+
+impl Partition {
+    /// Returns whether a leader of this partition uploads its records, given the number of assigned replicas.
+    pub(crate) fn is_upload_enabled(&self, replicas: usize) -> bool {
+        self.should_upload(self.leader().and_then(|leader| leader.wal_epoch), replicas)
+    }
+
+    /// A partition without followers needs no objects unless the bucket acknowledges its writes. The WAL metadata topic
+    /// describes objects and is never stored in one (R24).
+    pub(super) fn should_upload(&self, wal_epoch: Option<WalEpochProgress>, replicas: usize) -> bool {
+        let config = self.config.borrow();
+        let for_acks = wal_epoch.is_some_and(WalEpochProgress::takes_appends) || config.wal_ack == WalAck::Object;
+        let for_replication = config.wal && replicas > 1 && self.topic != WAL_METADATA_TOPIC;
+        self.context.uploads.is_enabled() && (for_acks || for_replication)
+    }
+
+    /// Returns the upload state for uploads that start at the end of the log.
+    pub(super) fn begin_uploads(&self) -> UploadProgress {
+        self.context.uploads.bucket.begin_use();
+        UploadProgress::new(self.log.appended(), self.context.config.wal.fallback_after)
+    }
+
+    /// Puts the partition in the upload queue if this replica is a leader that uploads.
+    pub(crate) fn schedule_upload(&self) {
+        if let Some(mut leader) = self.leader_mut() {
+            leader.schedule_upload(self);
+        }
+    }
+
+    /// Enqueues the records that are in memory and have not been enqueued yet. Called for each scheduled partition.
+    pub(crate) fn enqueue_uploads(&self) -> DiskBacklog {
+        let Some(mut leader) = self.leader_mut() else { return DiskBacklog::None };
+        leader.is_upload_scheduled = false;
+        let backlog = leader.catch_up_wal_epoch(self);
+        if leader.wal_epoch.is_some_and(WalEpochProgress::takes_appends) {
+            return leader.enqueue_sequenced(self);
+        }
+        leader.enqueue_best_effort(self);
+        backlog
+    }
+
+    pub(super) fn push_range(&self, stream: UploadStream, leader: &LeaderState, lease: Lent) {
+        let range = ReadyRange {
+            key: self.key,
+            leader_epoch: lease.leader_epoch,
+            generation: leader.generation(),
+            base: lease.base,
+            next: lease.next,
+            max_timestamp_ms: lease.max_timestamp_ms,
+            crc32c: lease.crc32c,
+            log_start: self.log.start(),
+            bytes: lease.bytes,
+            compression: self.config.borrow().wal_compression,
+            followers: leader.followers().iter().map(|follower| follower.broker).collect(),
+            shard: self.context.shard_id.index(),
+            offered_at: clock(),
+        };
+        self.context.uploads.push_range(stream, range);
+    }
+
+    /// Handles a slice that is durable in the bucket. Followers may now be sent a reference to it.
+    pub(crate) fn on_slice_published(&self, published: &PublishedSlice) {
+        let PublishedSlice { generation, slice, .. } = *published;
+        let leader = self.leader_mut();
+        // A WAL epoch that is catching up uploads old records, which no follower needs and which would evict new ones.
+        let is_backlog = slice.object.is_gapless()
+            && leader.as_ref().and_then(|leader| leader.wal_epoch).is_some_and(WalEpochProgress::is_catching_up);
+        if !is_backlog {
+            self.index_slice(generation, slice);
+        }
+        let Some(mut leader) = leader.filter(|_| generation == self.generation.get()) else { return };
+        if let Some(upload) = &mut leader.upload {
+            upload.published(slice.base, slice.next);
+        }
+        if slice.object.is_gapless() {
+            leader.on_sequenced_slice_durable(self, &slice);
+        }
+        self.wake_replica_fetches();
+    }
+
+    /// Handles a range that will not be uploaded. Followers receive its records directly (R12).
+    pub(crate) fn on_upload_failed(&self, range: &ReturnedRange) {
+        let Some(mut leader) = self.leader_mut().filter(|_| range.generation == self.generation.get()) else { return };
+        if let Some(upload) = &mut leader.upload {
+            upload.returned(range.base, range.next);
+        }
+        self.wake_replica_fetches();
+    }
+}

@@ -1,0 +1,81 @@
+//! The queue through which leaders hand appended records to the remote WAL.
+//!
+//! An append only schedules its partition. The remote WAL service takes the scheduled partitions after the shard has
+//! handled its current requests, so that consecutive appends become one range. It then has each partition enqueue its
+//! ranges, and sends the ranges of all partitions to the combiner in one message per stream.
+//!
+//! A leader is scheduled at most once. A range is a lease on the log's tail, so tail memory bounds the queued ranges.
+
+use std::cell::RefCell;
+
+use sakia_io::sync::notify::Wake;
+use sakia_protocol::ids::PartitionKey;
+use sakia_remote::pack::ReadyRange;
+
+use super::bucket_state::BucketState;
+use super::outgoing::OutgoingQueue;
+
+/// The stream of WAL objects to which a range is uploaded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum UploadStream {
+    /// A failed upload is abandoned, and followers receive its records directly (R12).
+    BestEffort,
+    /// Every range must reach the bucket, in order, because the bucket acknowledges writes (R18).
+    Sequenced,
+}
+
+/// The partitions and ranges of one shard that wait to be uploaded.
+pub(crate) struct UploadQueue {
+    is_enabled: bool,
+    pub(crate) bucket: BucketState,
+    pub(crate) scheduled: OutgoingQueue<PartitionKey>,
+    best_effort: RefCell<Vec<ReadyRange>>,
+    sequenced: RefCell<Vec<ReadyRange>>,
+    range_pushed: Wake,
+}
+
+impl UploadQueue {
+    /// Creates an empty queue. `is_enabled` is `false` on a broker without a remote WAL.
+    pub(crate) fn new(is_enabled: bool, bucket: BucketState) -> Self {
+        Self {
+            is_enabled,
+            bucket,
+            scheduled: OutgoingQueue::default(),
+            best_effort: RefCell::default(),
+            sequenced: RefCell::default(),
+            range_pushed: Wake::default(),
+        }
+    }
+
+    /// Returns whether the broker has a remote WAL.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
+    pub(super) fn push_range(&self, stream: UploadStream, range: ReadyRange) {
+        self.ranges(stream).borrow_mut().push(range);
+        self.range_pushed.wake();
+    }
+
+    /// Waits until a range has been pushed since the previous call.
+    pub(crate) async fn wait_for_ranges(&self) {
+        self.range_pushed.wait().await;
+    }
+
+    /// Removes the ranges of a stream, in the order in which they were pushed.
+    pub(crate) fn take_ranges(&self, stream: UploadStream) -> Vec<ReadyRange> {
+        self.ranges(stream).take()
+    }
+
+    /// Returns ranges that could not be sent to the front of the queue.
+    pub(crate) fn requeue_ranges(&self, stream: UploadStream, ranges: Vec<ReadyRange>) {
+        self.ranges(stream).borrow_mut().splice(..0, ranges);
+    }
+
+    fn ranges(&self, stream: UploadStream) -> &RefCell<Vec<ReadyRange>> {
+        match stream {
+            UploadStream::BestEffort => &self.best_effort,
+            UploadStream::Sequenced => &self.sequenced,
+        }
+    }
+}

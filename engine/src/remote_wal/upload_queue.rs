@@ -1,0 +1,104 @@
+//! Drains a shard's upload queue and sends its ranges to the combiner thread.
+//!
+//! A range that finds the combiner's mailbox full stays queued and is sent later, so none is lost or reordered.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::{Class, Moment, Sender, TrySendError, now, sleep, spawn};
+
+use super::messages::{CombinerMessage, LentRanges};
+use super::object_ack::disk_upload;
+use super::service::RemoteWal;
+use crate::partition::upload::DiskBacklog;
+use crate::partition::upload_queue::{UploadQueue, UploadStream};
+
+/// The delay before ranges are offered again to a mailbox that was full.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Spawns the tasks that drain the upload queue for as long as the shard runs.
+pub(crate) fn start(wal: &Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
+    spawn(Class::Foreground, run_send_loop(wal.clone(), combiner)).detach();
+    spawn(Class::Foreground, run_enqueue_loop(wal.clone())).detach();
+}
+
+/// Has each scheduled partition turn its new records into ranges.
+async fn run_enqueue_loop(wal: Rc<RemoteWal>) {
+    loop {
+        for key in wal.replicas.context().uploads.scheduled.drain().await {
+            if let Some(partition) = wal.replicas.partition(&key)
+                && partition.enqueue_uploads() == DiskBacklog::Pending
+            {
+                disk_upload::start(wal.clone(), partition);
+            }
+        }
+    }
+}
+
+async fn run_send_loop(wal: Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
+    let (queue, config) = (&wal.replicas.context().uploads, &wal.replicas.settings.wal);
+    let sender = |stream| StreamSender {
+        stream,
+        wake_interval: config.interval / 4 * 3,
+        wake_bytes: config.upload_bytes / wal.replicas.placement.shard_count(),
+        last_wake: None,
+        bytes_since_wake: 0,
+    };
+    let (mut best_effort, mut sequenced) = (sender(UploadStream::BestEffort), sender(UploadStream::Sequenced));
+    loop {
+        queue.wait_for_ranges().await;
+        while [best_effort.try_send(queue, &combiner), sequenced.try_send(queue, &combiner)].contains(&false) {
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Sends the ranges of one stream, and wakes the combiner thread only when that is necessary.
+///
+/// The combiner has to be woken for the first range of an upload interval, and when the ranges may fill an object. It
+/// finds the other ranges in its mailbox when the interval ends.
+struct StreamSender {
+    stream: UploadStream,
+    /// For this long after being woken, the combiner is certain to check its mailbox again by itself.
+    wake_interval: Duration,
+    /// This shard's share of the bytes that fill an object.
+    wake_bytes: usize,
+    last_wake: Option<Moment>,
+    bytes_since_wake: usize,
+}
+
+impl StreamSender {
+    /// Returns `false` if the ranges stay queued because the mailbox is full.
+    fn try_send(&mut self, queue: &UploadQueue, combiner: &Sender<CombinerMessage>) -> bool {
+        let (ranges, sent_at) = (queue.take_ranges(self.stream), now());
+        if ranges.is_empty() {
+            return true;
+        }
+        let bytes = self.bytes_since_wake + ranges.iter().map(|range| range.bytes.len()).sum::<usize>();
+        let is_silent = self.is_combiner_due_to_check(sent_at) && bytes < self.wake_bytes;
+        let ranges = LentRanges { ranges, at: sent_at.as_duration() };
+        let message = match self.stream {
+            UploadStream::BestEffort => CombinerMessage::Ready(ranges),
+            UploadStream::Sequenced => CombinerMessage::Gapless(ranges),
+        };
+        let result = if is_silent { combiner.try_leave(message) } else { combiner.try_send(message) };
+        if let Err(TrySendError::Full(CombinerMessage::Ready(unsent) | CombinerMessage::Gapless(unsent))) = result {
+            queue.requeue_ranges(self.stream, unsent.ranges);
+            return false;
+        }
+        if is_silent {
+            if self.is_combiner_due_to_check(now()) {
+                self.bytes_since_wake = bytes;
+                return true;
+            }
+            // This thread was delayed while sending, so the combiner may have checked just before the message arrived.
+            combiner.rouse();
+        }
+        (self.last_wake, self.bytes_since_wake) = (Some(sent_at), 0);
+        true
+    }
+
+    fn is_combiner_due_to_check(&self, now: Moment) -> bool {
+        self.last_wake.is_some_and(|last_wake| now - last_wake < self.wake_interval)
+    }
+}

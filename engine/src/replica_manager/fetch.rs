@@ -1,0 +1,122 @@
+//! Reads this shard's partitions for one attempt of a consumer's or a follower's fetch.
+//!
+//! Nothing here waits for new records. A fetch that wants to wait passes a waiter, and reads again when it is woken.
+
+use std::ops::ControlFlow;
+use std::rc::Rc;
+
+use sakia_log::AtLeastOne;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::Offset;
+use sakia_replication::ReplyBudget;
+
+use super::ReplicaManager;
+use super::messages::{ConsumerFetchRequest, ReplicaFetchRequest};
+use crate::partition::Partition;
+use crate::partition::messages::{ConsumerReadResult, ConsumerReader, FetchPartitionData, PartitionRead, ReadStatus};
+use crate::partition::remote_reader::{ReadBounds, RemoteRead};
+
+/// The maximum number of concurrent consumer reads from cold segments per shard. Further reads wait, so that lagging
+/// consumers cannot starve appends and replica fetches of disk bandwidth.
+pub(super) const COLD_READS_MAX: usize = 8;
+
+impl ReplicaManager {
+    pub(super) async fn fetch_for_consumer(self: Rc<Self>, request: ConsumerFetchRequest) {
+        let ConsumerFetchRequest { reads, mut bytes_max, mut at_least_one, consumer, waiter, reply } = request;
+        let mut results = Vec::with_capacity(reads.len());
+        for read in &reads {
+            let Some(partition) = self.partition(&read.key) else {
+                results.push(self.context.fetch_error(read, ErrorCode::NotLeaderOrFollower).into());
+                continue;
+            };
+            if let Some(waiter) = &waiter {
+                partition.add_consumer_waiter(waiter.clone());
+            }
+            let limit = read.bytes_max.min(bytes_max);
+            let result = self.read_for_consumer(&partition, read, &consumer, limit, at_least_one).await;
+            count_fetch(&partition, &result.data);
+            let len = result.data.record_bytes();
+            if len > 0 {
+                at_least_one = AtLeastOne::No;
+            }
+            bytes_max = bytes_max.saturating_sub(len);
+            partition.metrics().bytes_out.add(u64::try_from(len).unwrap_or(u64::MAX));
+            results.push(result);
+        }
+        let _ = reply.send(results);
+    }
+
+    pub(super) async fn fetch_for_replica(self: Rc<Self>, request: ReplicaFetchRequest) {
+        let ReplicaFetchRequest { reads, bytes_max, replica, waiter, reply } = request;
+        let mut budget = ReplyBudget::new(u64::try_from(bytes_max).unwrap_or(u64::MAX)).shared(self.shards.len());
+        let mut results = Vec::with_capacity(reads.len());
+        for read in &reads {
+            let Some(partition) = self.partition(&read.key) else {
+                results.push(self.context.fetch_error(read, ErrorCode::NotLeaderOrFollower).into());
+                continue;
+            };
+            let result = partition.read_for_replica(read, &replica, waiter.as_ref(), &mut budget).await;
+            count_fetch(&partition, &result.data);
+            results.push(result);
+        }
+        let _ = reply.send(results);
+    }
+
+    /// Reads from the local log, or from backfill or tiered storage if the offset is below it.
+    async fn read_for_consumer(
+        &self,
+        partition: &Rc<Partition>,
+        read: &PartitionRead,
+        consumer: &ConsumerReader,
+        bytes_max: usize,
+        at_least_one: AtLeastOne,
+    ) -> ConsumerReadResult {
+        let log = partition.log();
+        // The permit is acquired first, so that the plan is still valid when the read starts.
+        let is_cold =
+            Offset::from_wire(read.offset).is_some_and(|offset| offset >= log.local_start() && log.is_cold(offset));
+        let _permit = if is_cold { Some(self.cold_read_permits.take_one().await) } else { None };
+        let mut bounds = match partition.plan_consumer_read(read, consumer, bytes_max, at_least_one) {
+            ControlFlow::Continue(bounds) => bounds,
+            ControlFlow::Break(result) => return result,
+        };
+        if bounds.from < log.local_start() {
+            if log.lacks_older() {
+                return self.context.wal_hooks.read_backfill(partition, read.row, bounds);
+            }
+            match read_tiered(partition, read.row, consumer, bounds) {
+                ControlFlow::Continue(local_offset) => bounds.from = local_offset,
+                ControlFlow::Break(result) => return result,
+            }
+        }
+        partition.read_local(read, consumer, bounds).await
+    }
+}
+
+/// Reads from tiered storage. Continues with an offset in the local log if there are no remote records before it.
+fn read_tiered(
+    partition: &Partition,
+    row: usize,
+    consumer: &ConsumerReader,
+    bounds: ReadBounds,
+) -> ControlFlow<ConsumerReadResult, Offset> {
+    let pending = || partition.empty_result(row, ReadStatus::RemotePending);
+    ControlFlow::Break(match partition.read_remote(consumer.client_id.as_deref(), bounds) {
+        RemoteRead::ContinueLocally(offset) => return ControlFlow::Continue(offset),
+        RemoteRead::Records { records, aborted } => ConsumerReadResult {
+            data: FetchPartitionData { records, aborted_transactions: aborted, ..partition.empty_fetch_data(row) },
+            status: ReadStatus::FromTieredStorage,
+        },
+        RemoteRead::Pending => pending(),
+        RemoteRead::Withheld => partition.empty_result(row, ReadStatus::Withheld),
+        RemoteRead::LeaderOnly => partition.redirect_to_leader(row, consumer).map_or_else(pending, Into::into),
+        RemoteRead::Failed => FetchPartitionData::error(row, ErrorCode::KafkaStorageError).into(),
+    })
+}
+
+fn count_fetch(partition: &Partition, data: &FetchPartitionData) {
+    partition.metrics().fetch_requests.increment();
+    if data.error != ErrorCode::None {
+        partition.metrics().failed_fetch_requests.increment();
+    }
+}

@@ -1,0 +1,41 @@
+//! Passes fetch results to follower partitions, and resets a follower that has fallen behind its leader's local log.
+
+use std::rc::Rc;
+
+use super::ReplicaManager;
+use crate::partition::messages::Replicated;
+use crate::partition::remote_reader::RemoteAuxState;
+use crate::partition::{BehindLeaderLog, Partition, Truncation};
+
+impl ReplicaManager {
+    pub(super) fn apply_fetch_results(&self, results: Vec<Replicated>) {
+        for result in results {
+            if let Some(partition) = self.partition(&result.key)
+                && let Some(behind) = partition.on_fetch_result(result)
+            {
+                reset_follower(&partition, behind);
+            }
+        }
+    }
+}
+
+/// Restarts a follower's log where the leader's local log starts. If earlier records are in tiered storage, the
+/// follower takes their leader epochs and producer state from there (KIP-405).
+fn reset_follower(partition: &Rc<Partition>, behind: BehindLeaderLog) {
+    let (offset, metrics) = (behind.leader_local_log_start_offset, partition.metrics());
+    match partition.begin_behind_tier(behind.leader_log_start_offset, offset) {
+        RemoteAuxState::NotTiered => partition.truncate_as_follower(Truncation::FullyAndStartAt(offset)),
+        RemoteAuxState::Pending => {
+            metrics.tier_beginnings.increment();
+            // The next fetch is out of range again, which repeats the lookup.
+            partition.update_fetcher();
+        }
+        RemoteAuxState::Ready(reset) => {
+            metrics.tier_beginnings.increment();
+            if reset.producers.is_none() {
+                metrics.tier_beginning_errors.increment();
+            }
+            partition.truncate_as_follower(Truncation::Reset(reset));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Applies metadata updates from the control thread, and queues the affected partitions for reconciliation.
+//!
+//! Updates are applied synchronously and in order. Roles follow asynchronously, because a log may have to be opened.
+
+use std::rc::Rc;
+
+use sakia_metadata::image::ConfigResource;
+use sakia_metadata::{Event, Image};
+use sakia_protocol::ids::{MetadataIndex, PartitionKey};
+
+use super::{ReplicaListener, ReplicaManager};
+use crate::cluster::messages::ClusterUpdate;
+
+impl ReplicaManager {
+    /// Applies an update from the control thread.
+    pub(crate) fn apply_cluster_update(self: &Rc<Self>, update: ClusterUpdate) {
+        match update {
+            ClusterUpdate::Image { index, image } => self.apply_image(index, &image),
+            ClusterUpdate::Delta { index, events } => self.apply_delta(index, &events),
+            ClusterUpdate::HandOver { reply } => self.transfer_all_leaderships(reply),
+            ClusterUpdate::Resume => self.context.lifecycle.end_leadership_transfer(),
+        }
+    }
+
+    fn apply_image(&self, index: MetadataIndex, image: &Image) {
+        let previous = self.metadata().replace_image(index, image.clone());
+        for topic in previous.topics().filter(|topic| image.topic(&topic.id).is_none()) {
+            self.listeners.notify(|listener| listener.on_topic_deleted(&topic.name));
+        }
+        self.queue_owned(self.keys_in_image().into_iter().chain(self.open_keys()));
+        self.on_brokers_changed();
+        self.reconcile_queue.wake();
+    }
+
+    fn apply_delta(&self, index: MetadataIndex, events: &[Event]) {
+        for event in events {
+            // A deletion's partitions are only in the old image, and a creation's only in the new one.
+            let affected_before = self.affected_partitions(event);
+            self.metadata().apply(index, event);
+            match event {
+                Event::TopicDeleted(event) => self.listeners.notify(|listener| listener.on_topic_deleted(&event.name)),
+                Event::LeaderWanted(request) => {
+                    if let Some(partition) = self.partition(&request.key) {
+                        partition.transfer_leadership(request);
+                    }
+                }
+                _ => {}
+            }
+            self.queue_owned(affected_before.into_iter().chain(self.affected_partitions(event)));
+            if matches!(event, Event::BrokerRegistered(_) | Event::BrokerStandingChanged(_) | Event::BrokerRemoved(_)) {
+                self.on_brokers_changed();
+            }
+        }
+        self.metadata().set_index(index);
+        self.reconcile_queue.wake();
+    }
+
+    /// Queues those of `keys` that belong to this shard.
+    fn queue_owned(&self, keys: impl Iterator<Item = PartitionKey>) {
+        keys.filter(|key| self.placement.owner(key) == self.id).for_each(|key| self.queue_reconcile(key));
+    }
+
+    /// Returns the partitions in the current image whose role or config `event` may change.
+    fn affected_partitions(&self, event: &Event) -> Vec<PartitionKey> {
+        let keys_of =
+            |id| self.with_image(|image| image.topic(id).map(|topic| topic.keys().collect())).unwrap_or_default();
+        match event {
+            Event::TopicCreated(event) => event.topic.keys().collect(),
+            Event::TopicDeleted(event) => keys_of(&event.topic_id),
+            Event::PartitionsAdded(event) => keys_of(&event.topic_id),
+            Event::PartitionChanged(event) => vec![event.key],
+            Event::ConfigsSet(event) => match &event.resource {
+                ConfigResource::Topic(id) => keys_of(id),
+                _ => self.open_keys(),
+            },
+            // A broker leads only while it is registered and unfenced.
+            Event::BrokerRegistered(event) if event.broker == self.settings.node_id => self.keys_in_image(),
+            Event::BrokerStandingChanged(event) if event.broker == self.settings.node_id => self.keys_in_image(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn keys_in_image(&self) -> Vec<PartitionKey> {
+        self.with_image(|image| image.partitions().map(|(key, _)| key).collect())
+    }
+
+    fn open_keys(&self) -> Vec<PartitionKey> {
+        self.partitions.borrow().keys().copied().collect()
+    }
+
+    fn on_brokers_changed(&self) {
+        let live = self.metadata().live_brokers();
+        for partition in self.partitions.borrow().values() {
+            partition.on_live_brokers_changed(&live);
+        }
+        self.listeners.notify(ReplicaListener::on_brokers_changed);
+    }
+}

@@ -1,0 +1,158 @@
+//! The partitions whose role may differ from the one that the metadata assigns. This module performs no I/O.
+//!
+//! At most one task works on a partition at a time. A partition that is queued again meanwhile waits for that task.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use sakia_io::sync::notify::Wake;
+use sakia_io::{Backoff, Reply};
+use sakia_protocol::ids::PartitionKey;
+
+/// The maximum number of partitions per shard that are reconciled at once. Opening a log mostly waits for the disk.
+const CONCURRENCY_MAX: usize = 8;
+
+/// The first and the longest delay before a failed partition is reconciled again.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
+
+/// The consecutive failures of one partition.
+struct Failures {
+    attempts: u32,
+    backoff: Backoff,
+}
+
+/// The reconciliation work of one shard.
+#[derive(Default)]
+pub(super) struct ReconcileQueue {
+    removals: RefCell<BTreeSet<PartitionKey>>,
+    role_changes: RefCell<BTreeSet<PartitionKey>>,
+    in_progress: RefCell<BTreeSet<PartitionKey>>,
+    changed: Wake,
+    failures: RefCell<BTreeMap<PartitionKey, Failures>>,
+    /// Partitions whose logs have lost records, while the controller still counts on them (R3).
+    data_loss: RefCell<BTreeSet<PartitionKey>>,
+    /// Tasks that wait until this shard no longer uses a partition's directory.
+    release_waiters: RefCell<Vec<(PartitionKey, Reply<()>)>>,
+    /// Whether some metadata image has been applied completely.
+    has_caught_up: Cell<bool>,
+}
+
+impl ReconcileQueue {
+    /// Queues a removal, which replaces a queued role change.
+    pub(super) fn push_removal(&self, key: PartitionKey) {
+        self.role_changes.borrow_mut().remove(&key);
+        self.removals.borrow_mut().insert(key);
+    }
+
+    /// Queues a role change, which replaces a queued removal.
+    pub(super) fn push_role_change(&self, key: PartitionKey) {
+        self.removals.borrow_mut().remove(&key);
+        self.role_changes.borrow_mut().insert(key);
+    }
+
+    /// Wakes the reconcile loop.
+    pub(super) fn wake(&self) {
+        self.changed.wake();
+    }
+
+    pub(super) async fn wait(&self) {
+        self.changed.wait().await;
+    }
+
+    /// Marks the next removal as in progress and returns it.
+    pub(super) fn start_removal(&self) -> Option<PartitionKey> {
+        self.start_next(&self.removals)
+    }
+
+    /// Marks the next role change as in progress and returns it, unless the concurrency limit is reached.
+    pub(super) fn start_role_change(&self) -> Option<PartitionKey> {
+        let has_capacity = self.in_progress.borrow().len() < CONCURRENCY_MAX;
+        has_capacity.then(|| self.start_next(&self.role_changes)).flatten()
+    }
+
+    fn start_next(&self, queued: &RefCell<BTreeSet<PartitionKey>>) -> Option<PartitionKey> {
+        let mut in_progress = self.in_progress.borrow_mut();
+        let key = queued.borrow().iter().find(|key| !in_progress.contains(*key)).copied()?;
+        queued.borrow_mut().remove(&key);
+        in_progress.insert(key);
+        Some(key)
+    }
+
+    pub(super) fn finish(&self, key: &PartitionKey) {
+        self.in_progress.borrow_mut().remove(key);
+    }
+
+    pub(super) fn has_work_in_progress(&self) -> bool {
+        !self.in_progress.borrow().is_empty()
+    }
+
+    /// Returns whether nothing is queued or in progress.
+    pub(super) fn is_idle(&self) -> bool {
+        [&self.in_progress, &self.removals, &self.role_changes].into_iter().all(|keys| keys.borrow().is_empty())
+    }
+
+    /// Records a failed attempt. Returns the number of consecutive failures and the delay before the next attempt.
+    pub(super) fn record_failure(&self, key: PartitionKey) -> (u32, Duration) {
+        let mut failures = self.failures.borrow_mut();
+        let first = || Failures { attempts: 0, backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX) };
+        let failures = failures.entry(key).or_insert_with(first);
+        failures.attempts += 1;
+        (failures.attempts, failures.backoff.next_delay())
+    }
+
+    pub(super) fn clear_failures(&self, key: &PartitionKey) {
+        self.failures.borrow_mut().remove(key);
+    }
+
+    pub(super) fn failed_attempts(&self, key: &PartitionKey) -> u32 {
+        self.failures.borrow().get(key).map_or(0, |failures| failures.attempts)
+    }
+
+    /// Counts the partitions that match `filter` and whose last attempt failed.
+    pub(super) fn count_failed(&self, filter: impl Fn(&PartitionKey) -> bool) -> usize {
+        self.failures.borrow().keys().filter(|key| filter(key)).count()
+    }
+
+    pub(super) fn record_data_loss(&self, key: PartitionKey) {
+        self.data_loss.borrow_mut().insert(key);
+    }
+
+    pub(super) fn clear_data_loss(&self, key: &PartitionKey) {
+        self.data_loss.borrow_mut().remove(key);
+    }
+
+    pub(super) fn has_data_loss(&self) -> bool {
+        !self.data_loss.borrow().is_empty()
+    }
+
+    pub(super) fn set_caught_up(&self) {
+        self.has_caught_up.set(true);
+    }
+
+    /// Returns whether every log that the metadata assigns to this shard has been opened.
+    pub(super) fn are_all_logs_open(&self) -> bool {
+        self.has_caught_up.get() && self.failures.borrow().is_empty()
+    }
+
+    pub(super) fn add_release_waiter(&self, key: PartitionKey, reply: Reply<()>) {
+        self.release_waiters.borrow_mut().push((key, reply));
+    }
+
+    /// Notifies the waiters for partitions that are neither open, queued nor in progress.
+    pub(super) fn notify_released(&self, is_open: impl Fn(&PartitionKey) -> bool) {
+        let is_pending = |key: &PartitionKey| {
+            [&self.in_progress, &self.removals, &self.role_changes].into_iter().any(|keys| keys.borrow().contains(key))
+        };
+        for (_, reply) in self.release_waiters.borrow_mut().extract_if(.., |(key, _)| !is_pending(key) && !is_open(key))
+        {
+            let _ = reply.send(());
+        }
+    }
+
+    /// Fails all waiters, because the shard is stopping and releases nothing any more.
+    pub(super) fn drop_release_waiters(&self) {
+        self.release_waiters.borrow_mut().clear();
+    }
+}

@@ -1,0 +1,69 @@
+//! Controlled shutdown of a shard: transfer its leaderships, then close its logs.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use sakia_io::{Class, Reply, Task, spawn};
+
+use super::ReplicaManager;
+use crate::partition::Partition;
+
+/// The maximum number of logs per shard that are closed at once. Closing a log mostly waits for syncs.
+const CONCURRENT_CLOSES_MAX: usize = 32;
+
+impl ReplicaManager {
+    /// Returns whether the shard is stopping or transferring its leaderships.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.context.lifecycle.is_stopping() || self.context.lifecycle.is_transferring_leadership()
+    }
+
+    /// Stops accepting produces and transfers each leadership as soon as a successor is ready, because the broker is
+    /// shutting down or registering again.
+    ///
+    /// Responds once everything that was appended is committed, so that not even acks=1 records are lost. The controller
+    /// elects leaders for the partitions that are still led here when the broker leaves.
+    pub(super) fn transfer_all_leaderships(&self, reply: Reply<()>) {
+        self.context.lifecycle.begin_leadership_transfer();
+        let partitions = self.partitions();
+        for partition in &partitions {
+            partition.relinquish_leadership();
+        }
+        let commits: Vec<_> = partitions.iter().filter_map(|partition| partition.watch_log_committed()).collect();
+        spawn(Class::Foreground, async move {
+            for commit in commits {
+                let _ = commit.await;
+            }
+            let _ = reply.send(());
+        })
+        .detach();
+    }
+
+    /// Takes every partition offline and closes its log, which writes everything that was appended.
+    pub(crate) async fn close(self: &Rc<Self>, reconcile_loop: Task<()>) {
+        self.context.lifecycle.begin_stop();
+        self.reconcile_queue.drop_release_waiters();
+        self.reconcile_queue.wake();
+        reconcile_loop.await;
+
+        let partitions = self.partitions();
+        for partition in &partitions {
+            partition.go_offline();
+        }
+        let mut tasks =
+            partitions.into_iter().map(|partition| spawn(Class::Foreground, self.clone().close_log(partition)));
+        let mut closing = VecDeque::new();
+        loop {
+            closing.extend(tasks.by_ref().take(CONCURRENT_CLOSES_MAX - closing.len()));
+            let Some(oldest) = closing.pop_front() else { return };
+            oldest.await;
+        }
+    }
+
+    /// A log that fails to close may have lost writes, so the shutdown then does not count as clean (R6).
+    async fn close_log(self: Rc<Self>, partition: Rc<Partition>) {
+        partition.wait_for_truncation().await;
+        if let Err(error) = partition.log().close().await {
+            self.context.log_dir.report_error(partition.key(), &error);
+        }
+    }
+}
