@@ -35,12 +35,6 @@ pub(crate) trait WalWriter {
 
     /// Reports slices that are no longer part of the log's history to the WAL metadata topic (R24).
     fn slices_discarded(&self, slices: Vec<IndexedSlice>);
-
-    /// Called after every retention pass, which may have made WAL epochs obsolete.
-    fn retention_applied(self: Rc<Self>);
-
-    /// Called when a partition has been removed from this shard.
-    fn partition_removed(&self, key: &PartitionKey);
 }
 
 /// Restores and serves the older records of a leader that started without its log.
@@ -100,18 +94,6 @@ impl WalHooks {
     pub(crate) fn slices_discarded(&self, slices: Vec<IndexedSlice>) {
         if let Some(writer) = upgrade(&self.writer).filter(|_| !slices.is_empty()) {
             writer.slices_discarded(slices);
-        }
-    }
-
-    pub(crate) fn retention_applied(&self) {
-        if let Some(writer) = upgrade(&self.writer) {
-            writer.retention_applied();
-        }
-    }
-
-    pub(crate) fn partition_removed(&self, key: &PartitionKey) {
-        if let Some(writer) = upgrade(&self.writer) {
-            writer.partition_removed(key);
         }
     }
 

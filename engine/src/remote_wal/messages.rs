@@ -20,7 +20,7 @@ use crate::partition::messages::{PublishedSlice, Replicated, ReturnedRange};
 use crate::remote_wal::recovery::WalReadError;
 use crate::replica_fetcher::download::WantedObject;
 
-/// A message to the remote WAL service of a shard. All but `WriteAnnouncements` come from the combiner.
+/// A message to the remote WAL service of a shard. All but `AppendMetadataRecords` come from the combiner thread.
 pub enum RemoteWalMessage {
     /// These slices were uploaded, and their leases were released.
     Published(Vec<PublishedSlice>),
@@ -67,42 +67,43 @@ pub enum CombinerMessage {
     Stop { reply: Reply<()> },
 }
 
-/// What the metadata topic is told of an object. Rule: R24.
+/// A record of the WAL metadata topic, which reports an event about one WAL object (R24).
 #[derive(Clone, Debug)]
 pub struct Announcement {
-    /// Which bucket.
+    /// The number of the bucket that holds the object.
     pub bucket: u8,
-    /// Which process of the broker wrote the object.
+    /// The epoch of the broker registration that wrote the object.
     pub broker_epoch: BrokerEpoch,
-    /// Number in the stream.
+    /// The object's sequence number in its stream.
     pub sequence: u64,
-    /// What happened to it.
+    /// What happened to the object.
     pub what: Announced,
 }
 
-/// What happened to an object.
+/// An event in the life of a WAL object.
 #[derive(Clone, Debug)]
 pub enum Announced {
-    /// It stands in the bucket; its prelude and manifest.
+    /// The object is durable. The value is its prelude and manifest.
     Created(Bytes),
-    /// It was deleted, with all its slices.
+    /// The object was deleted with all its slices.
     Deleted,
-    /// This slice, which ends there in the object, is in no log any more: another leader went on from before it.
+    /// The slice that ends at this byte position is no longer part of any log, because a later leader replaced its
+    /// records.
     SliceGone(u32),
 }
 
-/// Slices of one object of a gapless stream.
+/// The slices of one object of a sequenced WAL stream.
 #[derive(Clone, Debug)]
 pub struct StoredSlices {
-    /// The stream.
+    /// The stream that the object belongs to.
     pub stream: StreamId,
-    /// How much of the metadata its writer knew.
+    /// The metadata index that the broker had applied when it wrote the object.
     pub metadata_index: MetadataIndex,
-    /// Partitions, and where their slices end.
+    /// The partition and the end offset of each slice.
     pub ends: Vec<(PartitionKey, Offset)>,
 }
 
-/// Logs that checkpoints are to tell of, and how each stands; `None` if nothing is to be told beyond what was before.
+/// Per-partition log state for the next WAL checkpoint. `None` means unchanged since the previous checkpoint.
 pub type ToldLogs = BTreeMap<PartitionKey, Option<LogState>>;
 
 /// The ranges that one shard sends for upload in one message.

@@ -1,4 +1,21 @@
 //! Replication through an object store (KIP-1176).
+//!
+//! Leaders upload their batches into WAL objects that several partitions share, and followers download those objects
+//! instead of fetching the records across zones. [`RemoteWal`] runs on every shard and talks to its partitions. One
+//! combiner thread per broker performs the object store requests. They exchange the types in [`messages`].
+//!
+//! | module | runs on | responsibility |
+//! | --- | --- | --- |
+//! | `upload_queue` | shard | sends the ranges that leaders have enqueued to the combiner thread |
+//! | [`combiner`] | combiner thread | packs ranges into WAL objects and uploads them |
+//! | `downloader` | combiner thread | downloads WAL objects for followers |
+//! | [`object_ack`] | both | `remote.wal.ack=object`: the sequenced stream, leader recovery and backfill |
+//! | `unclean_recovery` | shard | restores uploaded records after an unclean election |
+//! | `slice_reader` | shard | reads slices for recovery and backfill |
+//! | [`recovery`] | combiner thread | scans the WAL for the slices that continue a log |
+//! | [`gc`] | both | deletes WAL objects that are no longer needed |
+//! | [`metadata_topic`] | both | writes `__remote_wal_log_metadata` |
+//! | `cost_meter` | combiner thread | estimates the cost of object store requests |
 
 pub mod combiner;
 mod cost_meter;

@@ -28,8 +28,8 @@ use crate::partition::Partition;
 use crate::partition::messages::ConsumerReadResult;
 use crate::partition::remote_reader::ReadBounds;
 use crate::partition::wal_hooks::{BackfillReader, LeaderRecoveryHandler, LogStartCommit, WalWriter};
-use crate::replica_manager::ReplicaManager;
 use crate::replica_manager::messages::ReplicaMessage;
+use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use crate::tiered_storage::TieredStorage;
 
 /// The remote WAL service of one shard.
@@ -84,6 +84,7 @@ impl RemoteWal {
             metrics,
         });
         service.replicas.context().wal_hooks.install(&service);
+        service.replicas.add_listener(&service);
         service
     }
 
@@ -107,7 +108,7 @@ impl RemoteWal {
                 }
             }
             RemoteWalMessage::Downloaded(slices) => replicas.handle(ReplicaMessage::Replicated(slices)),
-            RemoteWalMessage::Announce(objects) => writer::submit(self, objects),
+            RemoteWalMessage::Announce(records) => writer::submit(self, records),
             RemoteWalMessage::WriteAnnouncements { key, objects } => writer::append(self, key, &objects),
             RemoteWalMessage::AreFree { slices, reply } => {
                 let _ = reply.send(shard_queries::are_deletable(replicas, &slices));
@@ -154,13 +155,15 @@ impl WalWriter for RemoteWal {
     fn slices_discarded(&self, slices: Vec<IndexedSlice>) {
         writer::report_discarded(self, slices);
     }
+}
 
-    fn retention_applied(self: Rc<Self>) {
+impl ReplicaListener for RemoteWal {
+    fn on_retention_applied(self: Rc<Self>) {
         log_start::expire_epochs(self);
     }
 
-    fn partition_removed(&self, key: &PartitionKey) {
-        self.partitions.borrow_mut().remove(key);
+    fn on_partition_removed(self: Rc<Self>, partition: &Rc<Partition>) {
+        self.partitions.borrow_mut().remove(&partition.key());
     }
 }
 
@@ -169,8 +172,8 @@ impl BackfillReader for RemoteWal {
         backfill::start(self, partition.clone());
     }
 
-    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, wanted: ReadBounds) -> ConsumerReadResult {
-        backfill::read(&self, partition, row, wanted)
+    fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, row: usize, bounds: ReadBounds) -> ConsumerReadResult {
+        backfill::read(&self, partition, row, bounds)
     }
 }
 

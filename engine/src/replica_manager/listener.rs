@@ -29,6 +29,9 @@ pub trait ReplicaListener {
     /// The partition's directory was deleted, and the replica manager no longer has the partition.
     fn on_partition_removed(self: Rc<Self>, _partition: &Rc<Partition>) {}
 
+    /// Retention was applied to all partitions of the shard, so their log start offsets may have advanced.
+    fn on_retention_applied(self: Rc<Self>) {}
+
     /// The topic was removed from the metadata image.
     fn on_topic_deleted(self: Rc<Self>, _topic: &str) {}
 

@@ -58,7 +58,7 @@ impl ReplicaManager {
             }
             if is_retention_due {
                 since_retention = Duration::ZERO;
-                self.context.wal_hooks.retention_applied();
+                self.listeners.notify(|listener| listener.on_retention_applied());
             }
         }
     }
