@@ -504,7 +504,10 @@ impl EpochOpener<'_> {
 
     fn log_data_loss(&self, from: Offset, to: Offset) {
         let (topic, key) = (self.partition.topic(), self.partition.key());
-        warn!(topic, partition = %key.partition, %from, %to, "unclean election: records are missing from the WAL and are lost");
+        warn!(
+            topic, partition = %key.partition, %from, %to,
+            "unclean election: records are missing from the WAL and are lost"
+        );
     }
 
     async fn truncate(&self, truncation: Truncation) -> Result<(), WalRecoveryError> {
