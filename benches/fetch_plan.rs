@@ -10,7 +10,7 @@ use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, PartitionKey, Uuid,
 };
 use sakia_remote::ObjectReference;
-use sakia_remote::wal_tag::{FetchPlace, Wants};
+use sakia_remote::wal::fetch_tags::{FetchPlace, Wants};
 use sakia_replication::fetch_plan::{LeaderLog, Plan, ReplicaFetch, Situation, check_fetch, plan};
 use sakia_replication::read_ahead::Through;
 use sakia_replication::wal_index::HeldLog;

@@ -15,7 +15,7 @@ use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request};
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta, PartitionIndex, PartitionKey, Uuid};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use sakia_protocol::topic_ref::TopicRef;
-use sakia_remote::wal_tag::{Change, FetchPlace, ReplyMode, RowState, WalRequest, WalResponse, Wants};
+use sakia_remote::wal::fetch_tags::{Change, FetchPlace, ReplyMode, RowState, WalRequest, WalResponse, Wants};
 use sakia_replication::fetch_table::{FetchRow, FetchTable};
 
 const PARTITIONS: i32 = 1000;

@@ -9,10 +9,10 @@ use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, StampedTime, c
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, PartitionKey, Uuid,
 };
-use sakia_remote::frozen::{FrozenObject, Identity};
 use sakia_remote::key::{KeySpace, StreamId};
-use sakia_remote::object::read_head;
-use sakia_remote::pack::{Offered, PackSettings, Packer, ReadyRange};
+use sakia_remote::wal::frozen::{FrozenObject, Identity};
+use sakia_remote::wal::object::read_head;
+use sakia_remote::wal::pack::{Offered, PackSettings, Packer, ReadyRange};
 
 const SLICES: i32 = 100;
 /// The number of consecutive batches of one busy partition that are merged into one slice.

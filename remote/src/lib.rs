@@ -1,42 +1,21 @@
-//! Bytes in the object store.
+//! The formats of everything that Sakia keeps in an object store, and the logic that plans reads, writes and deletions.
 //!
-//! Path of a combined object: ready ranges of many partitions → [`pack`] freezes a plan, [`compress`] shrinks it where
-//! topics want that → [`frozen`] fixes head and positions ([`object`] is the layout, [`key`] the name) → [`store`] puts
-//! it → a [`reference`](mod@reference) travels in a replica's Fetch ([`wal_tag`], [`rows`]) → [`get`] opens what came
-//! back. Beside the path: [`garbage`] deletes by age, [`cost`] turns
-//! attempts into dollars, [`tier`] lays out closed segments in the slow store, [`direct`] puts logs together for who reads the bucket without a broker, [`url`] reads the setting that names the bucket, [`path`] names
-//! objects as files, [`limits`] holds every bound.
+//! [`wal`] covers the objects through which followers replicate, [`tiered`] the segments in tiered storage, and [`cost`]
+//! converts request counts to dollars. [`key`] names objects, and [`url`] parses the location of a bucket.
 //!
-//! Reading order: `key`, `object`, `pack`, `frozen`, `reference`, `rows`, `wal_tag`, `get`, `continuation`, `direct`, `seal`, `stream_checkpoint`, `history`, `store`.
-//! Invariant: everything outside `store` is pure: no I/O, no clock, no chance.
+//! This crate performs no I/O and uses no clock or randomness. The clients are in `sakia-store`.
 
-mod batches;
-pub mod compress;
-pub mod continuation;
 pub mod cost;
-pub mod direct;
-pub mod frozen;
-pub mod garbage;
-pub mod get;
-pub mod history;
 pub mod key;
 pub mod limits;
-pub mod object;
-pub mod pack;
-pub mod path;
-pub mod reference;
-pub mod rows;
-pub mod seal;
-pub mod store;
-pub mod stream_checkpoint;
-#[cfg(test)]
-mod testing;
-pub mod tier;
+pub mod request;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod tiered;
 pub mod url;
-pub mod wal_tag;
-mod wire;
+pub mod wal;
 
-pub use frozen::FrozenObject;
 pub use key::ObjectKey;
-pub use reference::{ObjectReference, ReferencedObject};
-pub use store::{ObjectStore, StoreError};
+pub use request::StoreError;
+pub use wal::frozen::FrozenObject;
+pub use wal::reference::{ObjectReference, ReferencedObject};

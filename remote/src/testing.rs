@@ -1,25 +1,26 @@
 //! Builders of ready ranges and WAL objects for tests.
 
+#![allow(clippy::unwrap_used, reason = "only tests use this module")]
+
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_protocol::batch::Compression;
+use sakia_protocol::batch::{Compression, HEADER_LEN};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, PartitionKey, Uuid,
 };
 
-use crate::batches::tests::batch;
-use crate::frozen::{FrozenObject, Identity};
 use crate::key::{KeySpace, StreamId};
-use crate::pack::{FrozenPlan, PackSettings, Packer, ReadyRange};
+use crate::wal::frozen::{FrozenObject, Identity};
+use crate::wal::pack::{FrozenPlan, PackSettings, Packer, ReadyRange};
 
-pub(crate) fn key(topic: u8, partition: i32) -> PartitionKey {
+pub fn key(topic: u8, partition: i32) -> PartitionKey {
     PartitionKey { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(partition) }
 }
 
 /// Builds a range with one batch at leader epoch 4 and `body` bytes after the batch header. Its only follower is broker
 /// 2.
-pub(crate) fn range(key: PartitionKey, offsets: std::ops::Range<i64>, body: usize) -> ReadyRange {
+pub fn range(key: PartitionKey, offsets: std::ops::Range<i64>, body: usize) -> ReadyRange {
     let records = i32::try_from(offsets.end - offsets.start).unwrap();
     let bytes = Bytes::from(batch(offsets.start, records, 4, body));
     ReadyRange {
@@ -39,20 +40,20 @@ pub(crate) fn range(key: PartitionKey, offsets: std::ops::Range<i64>, body: usiz
     }
 }
 
-pub(crate) fn followed_by(mut range: ReadyRange, brokers: &[i32]) -> ReadyRange {
+pub fn followed_by(mut range: ReadyRange, brokers: &[i32]) -> ReadyRange {
     range.followers = brokers.iter().map(|broker| BrokerId::new(*broker)).collect();
     range
 }
 
-pub(crate) fn stream() -> StreamId {
+pub fn stream() -> StreamId {
     StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(77) }
 }
 
-pub(crate) fn space() -> KeySpace {
+pub fn space() -> KeySpace {
     KeySpace::new("prefix", "incarnation")
 }
 
-pub(crate) fn identity(sequence: u64) -> Identity {
+pub fn identity(sequence: u64) -> Identity {
     let id = u8::try_from(sequence % 256).unwrap();
     Identity {
         object_id: Uuid::from_bytes([id; 16]),
@@ -64,19 +65,34 @@ pub(crate) fn identity(sequence: u64) -> Identity {
     }
 }
 
-pub(crate) fn plan(ranges: Vec<ReadyRange>) -> FrozenPlan {
+pub fn plan(ranges: Vec<ReadyRange>) -> FrozenPlan {
     let mut packer = Packer::new(PackSettings::default());
     for range in ranges {
-        assert!(matches!(packer.offer(range, Duration::ZERO), crate::pack::Offered::Taken));
+        assert!(matches!(packer.offer(range, Duration::ZERO), crate::wal::pack::Offered::Taken));
     }
     packer.freeze(Duration::from_secs(1), 1).expect("due")
 }
 
-pub(crate) fn object(sequence: u64, ranges: Vec<ReadyRange>) -> FrozenObject {
+pub fn object(sequence: u64, ranges: Vec<ReadyRange>) -> FrozenObject {
     FrozenObject::new(&space(), identity(sequence), plan(ranges))
 }
 
 /// Returns the whole object as one buffer, as it would be stored in the bucket.
-pub(crate) fn joined(object: &FrozenObject) -> Bytes {
+pub fn joined(object: &FrozenObject) -> Bytes {
     object.put().parts.concat().into()
+}
+
+/// Builds a batch with a valid header, an invalid CRC and `body` bytes after the header.
+pub fn batch(base: i64, records: i32, epoch: i32, body: usize) -> Vec<u8> {
+    let mut bytes = vec![0; HEADER_LEN + body];
+    let length = i32::try_from(bytes.len() - 12).unwrap();
+    bytes[0..8].copy_from_slice(&base.to_be_bytes());
+    bytes[8..12].copy_from_slice(&length.to_be_bytes());
+    bytes[12..16].copy_from_slice(&epoch.to_be_bytes());
+    bytes[16] = 2;
+    bytes[23..27].copy_from_slice(&(records - 1).to_be_bytes());
+    for (at, byte) in bytes[HEADER_LEN..].iter_mut().enumerate() {
+        *byte = u8::try_from((at + usize::try_from(base).unwrap()) % 251).unwrap();
+    }
+    bytes
 }

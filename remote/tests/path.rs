@@ -17,12 +17,12 @@ use sakia_protocol::ids::{
 };
 use sakia_remote::FrozenObject;
 use sakia_remote::ReferencedObject;
-use sakia_remote::frozen::Identity;
-use sakia_remote::get::open_object;
 use sakia_remote::key::{KeySpace, StreamId};
-use sakia_remote::pack::{Offered, PackSettings, Packer, ReadyRange};
-use sakia_remote::rows::Rows;
-use sakia_remote::wal_tag::{ReplyMode, WalResponse};
+use sakia_remote::wal::fetch_tags::{ReplyMode, WalResponse};
+use sakia_remote::wal::frozen::Identity;
+use sakia_remote::wal::get::open_object;
+use sakia_remote::wal::index_set::Rows;
+use sakia_remote::wal::pack::{Offered, PackSettings, Packer, ReadyRange};
 
 const SEEDS: u64 = 200;
 const PARTITIONS: usize = 12;

@@ -1,6 +1,6 @@
 //! The internal topics and the restrictions that apply to them.
 
-use sakia_remote::tier::TIER_METADATA_TOPIC;
+use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 /// The topic that stores consumer groups and their committed offsets.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";

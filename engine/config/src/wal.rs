@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sakia_remote::cost::Prices;
-use sakia_remote::cost::ceiling::CeilingSettings;
+use sakia_remote::cost::rate_limit::CeilingSettings;
 use sakia_remote::url::zones;
 
 use crate::values::{invalid, missing};

@@ -28,6 +28,7 @@ mod operation;
 mod preflight;
 mod shard;
 mod signal;
+#[cfg(feature = "sim")]
 pub mod sim;
 mod slots;
 pub mod sync;

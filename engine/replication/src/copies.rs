@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerId, Offset};
-use sakia_remote::wal_tag::FetchPlace;
+use sakia_remote::wal::fetch_tags::FetchPlace;
 
 use super::fetch_plan::CheckedFetch;
 use super::limits::{COPY_DEBT_MAX, COPY_LAG_MAX};

@@ -15,7 +15,7 @@ use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionKey};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::ObjectReference;
-use sakia_remote::wal_tag::{FetchPlace, Wants};
+use sakia_remote::wal::fetch_tags::{FetchPlace, Wants};
 
 use super::leader::LeaderState;
 use super::limits::{HANDED_BYTES_MAX, HANDED_SLICES_MAX, REFERENCES_PER_REPLY_MAX};

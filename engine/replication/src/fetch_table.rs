@@ -8,7 +8,7 @@
 //! high watermark or log start offset only if an earlier response in the session carried it.
 
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta, PartitionKey};
-use sakia_remote::wal_tag::{Change, News, RowState};
+use sakia_remote::wal::fetch_tags::{Change, News, RowState};
 
 use super::read_ahead::ReadAhead;
 

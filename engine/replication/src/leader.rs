@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch};
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::wal_tag::FetchPlace;
+use sakia_remote::wal::fetch_tags::FetchPlace;
 
 use super::ack_switch::{AckRule, AckSwitch};
 use super::fetch_plan::CheckedFetch;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::wal_tag::FetchPlace;
+use sakia_remote::wal::fetch_tags::FetchPlace;
 
 use super::fetch_plan::CheckedFetch;
 

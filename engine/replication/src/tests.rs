@@ -19,7 +19,7 @@ use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, PartitionKey, Uuid,
 };
 use sakia_remote::ObjectReference;
-use sakia_remote::wal_tag::{FetchPlace, Wants};
+use sakia_remote::wal::fetch_tags::{FetchPlace, Wants};
 
 use super::ack_switch::AckRule;
 use super::fetch_plan::{CheckedFetch, LeaderLog, ReplicaFetch, check_fetch};

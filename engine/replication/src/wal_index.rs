@@ -19,7 +19,7 @@ use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionKey};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::ObjectReference;
-use sakia_remote::object::SliceHeader;
+use sakia_remote::wal::object::SliceHeader;
 
 use super::limits::EXACT_SLICES_PART;
 use super::old_slices::{OldObjects, OldSlices};

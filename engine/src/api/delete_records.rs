@@ -12,7 +12,7 @@ use sakia_protocol::messages::delete_records::{
     DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult,
 };
 use sakia_protocol::topic_ref::TopicRef;
-use sakia_remote::tier::TIER_METADATA_TOPIC;
+use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 use super::metadata::INTERNAL_TOPICS;
 use super::{ApiContext, decode, partition_meant, respond, topic_meant};

@@ -17,7 +17,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::{FetchReplica, FetchView};
 use sakia_protocol::ids::{Offset, PartitionIndex, PartitionKey};
 use sakia_protocol::topic_ref::TopicRef;
-use sakia_remote::wal_tag::{ReplyMode, RowState, WalRequest, WalResponse, WalTagError};
+use sakia_remote::wal::fetch_tags::{ReplyMode, RowState, WalRequest, WalResponse, WalTagError};
 use sakia_remote::{ObjectReference, ReferencedObject};
 use sakia_replication::fetch_table::{FetchRow, FetchTable, TableError};
 use sakia_replication::read_ahead::{Reach, Through};

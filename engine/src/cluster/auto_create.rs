@@ -15,7 +15,7 @@ use sakia_io::{Class, Moment, Reply, now, sleep, spawn, timeout};
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
-use sakia_remote::tier::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
+use sakia_remote::tiered::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
 use tracing::{info, warn};
 
 use super::context::ClusterContext;

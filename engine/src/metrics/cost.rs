@@ -5,8 +5,7 @@
 //! this broker.
 
 use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Registry, Unit};
-use sakia_remote::cost::{Cause, billionths};
-use sakia_remote::store::{Purpose, StatusClass, StoreCounters, Verb};
+use sakia_remote::cost::{Cause, Purpose, StatusClass, StoreCounters, Verb, billionths};
 
 /// The cost metrics of one broker.
 pub struct BillCounters {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use sakia_protocol::batch::{BatchRecords, StoredBatch, headers};
 use sakia_protocol::ids::{Offset, ProducerId};
-use sakia_remote::tier::Aborted;
+use sakia_remote::tiered::Aborted;
 
 /// A marker holds a few numbers.
 const MARKER_BYTES_MAX: usize = 1 << 10;

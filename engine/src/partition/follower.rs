@@ -15,7 +15,7 @@ use sakia_protocol::batch::{BatchHeader, ScanEnd, StoredBatch, check_replicated,
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::ObjectReference;
-use sakia_remote::object::SliceHeader;
+use sakia_remote::wal::object::SliceHeader;
 use sakia_replication::copies::OwnCopy;
 use sakia_replication::follower::{BatchSpan, Following, Misfit, first_needed};
 use sakia_replication::limits::WAITING_SLICES_MAX;

@@ -8,7 +8,7 @@ use sakia_log::limits::SCAN_BYTES;
 use sakia_log::{AtLeastOne, LogError, LogRead};
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::Offset;
-use sakia_remote::tier::Aborted;
+use sakia_remote::tiered::Aborted;
 
 use super::Partition;
 use super::aborted_transactions::Transactions;

@@ -12,8 +12,8 @@ use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionKey};
 use sakia_remote::ObjectReference;
-use sakia_remote::object::SliceHeader;
-use sakia_remote::wal_tag::{FetchPlace, Wants};
+use sakia_remote::wal::fetch_tags::{FetchPlace, Wants};
+use sakia_remote::wal::object::SliceHeader;
 use sakia_replication::read_ahead::Through;
 use sakia_replication::{GetFailure, IndexedSlice};
 

@@ -13,7 +13,7 @@ use sakia_io::Signal;
 use sakia_metadata::image::{BrokerImage, Standing, TopicImage};
 use sakia_metadata::{Event, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, PartitionKey, TopicId};
-use sakia_remote::tier::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
+use sakia_remote::tiered::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
 use tracing::warn;
 
 /// The cluster metadata as one shard has applied it.

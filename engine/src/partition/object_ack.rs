@@ -20,7 +20,7 @@ use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_protocol::batch::{ScanEnd, scan};
 use sakia_protocol::ids::Offset;
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::stream_checkpoint::LogState;
+use sakia_remote::wal::stream_checkpoint::LogState;
 use sakia_replication::{AckRule, AckSwitch, Goal, IndexedSlice, Progressed, UploadProgress};
 use tracing::info;
 

@@ -3,7 +3,7 @@
 use sakia_log::AtLeastOne;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
-use sakia_remote::wal_tag::Wants;
+use sakia_remote::wal::fetch_tags::Wants;
 use sakia_replication::fetch_plan::{Situation, check_fetch, first_lacked, plan};
 use sakia_replication::{
     BytesReason, FetchRefusal, FetchVerdict, HandedBy, LeaderLog, Plan, ReplicaFetch, ReplyBudget,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_log::Lent;
 use sakia_metadata::image::WalAck;
-use sakia_remote::pack::ReadyRange;
+use sakia_remote::wal::pack::ReadyRange;
 use sakia_replication::upload::GaveUp;
 use sakia_replication::{LeaderState, UploadProgress};
 

@@ -10,7 +10,7 @@ use std::cell::RefCell;
 
 use sakia_io::sync::notify::Wake;
 use sakia_protocol::ids::PartitionKey;
-use sakia_remote::pack::ReadyRange;
+use sakia_remote::wal::pack::ReadyRange;
 
 use super::bucket_state::BucketState;
 use super::outgoing::OutgoingQueue;

@@ -8,8 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{now, sleep};
-use sakia_remote::cost::Usage;
-use sakia_remote::store::{Purpose, StoreCounters, Verb};
+use sakia_remote::cost::{Purpose, StoreCounters, Usage, Verb};
 
 use super::combiner::context::CombinerContext;
 use super::combiner::uploader::Uploader;

@@ -3,7 +3,7 @@
 //! Replica fetchers request the objects that their leaders reference. One task per object downloads it and sends its
 //! slices directly to the shards that own the partitions.
 //!
-//! Every delivered slice has passed the checks in `sakia_remote::get`; the shard decides whether the slice continues
+//! Every delivered slice has passed the checks in `sakia_remote::wal::get`; the shard decides whether the slice continues
 //! its log. If an object cannot be read, the partitions that need it are notified and fall back to direct replication
 //! (R12).
 
@@ -15,10 +15,10 @@ use bytes::Bytes;
 use sakia_io::{Class, LogRateLimiter, blocking, now, sleep, spawn, timeout};
 use sakia_protocol::ids::PartitionKey;
 use sakia_remote::StoreError;
-use sakia_remote::get::{GetError, SliceBytes, Wanted, find_wanted};
-use sakia_remote::store::hedged::{Sent, hedged};
+use sakia_remote::wal::get::{GetError, SliceBytes, Wanted, find_wanted};
 use sakia_replication::get_trouble::{BreakerView, FailureTime};
 use sakia_replication::{Admission, GetFailure, GetTrouble, GetVerdict};
+use sakia_store::hedged::{Sent, hedged};
 use tracing::warn;
 
 use super::combiner::context::CombinerContext;

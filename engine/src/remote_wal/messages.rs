@@ -7,12 +7,12 @@ use bytes::Bytes;
 use sakia_io::Reply;
 use sakia_metadata::image::Run;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionKey, Uuid};
-use sakia_remote::continuation::PlacedSlice;
-use sakia_remote::get::GetError;
-use sakia_remote::history::Continued;
 use sakia_remote::key::StreamId;
-use sakia_remote::pack::ReadyRange;
-use sakia_remote::stream_checkpoint::LogState;
+use sakia_remote::wal::epoch_scan::Continued;
+use sakia_remote::wal::get::GetError;
+use sakia_remote::wal::pack::ReadyRange;
+use sakia_remote::wal::scan::PlacedSlice;
+use sakia_remote::wal::stream_checkpoint::LogState;
 use sakia_remote::{ObjectKey, StoreError};
 
 use crate::cluster::messages::{CombinerUpdate, RunPlace};

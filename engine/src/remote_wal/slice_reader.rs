@@ -12,9 +12,9 @@ use sakia_io::{Class, Reply, Sender, Task, oneshot, sleep, spawn};
 use sakia_log::LogError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
-use sakia_remote::continuation::PlacedSlice;
-use sakia_remote::history::Hole;
-use sakia_remote::object::SliceHeader;
+use sakia_remote::wal::epoch_scan::Hole;
+use sakia_remote::wal::object::SliceHeader;
+use sakia_remote::wal::scan::PlacedSlice;
 
 use crate::partition::recovery::WRITE_POLL_INTERVAL;
 use crate::partition::{Partition, ReplicationError};

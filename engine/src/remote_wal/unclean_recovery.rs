@@ -12,8 +12,8 @@ use std::rc::Rc;
 
 use sakia_io::{Class, now, spawn};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck};
-use sakia_remote::continuation::PlacedSlice;
 use sakia_remote::limits::SEARCH_SLICES_MAX;
+use sakia_remote::wal::scan::PlacedSlice;
 use tracing::{info, warn};
 
 use super::RemoteWal;

@@ -21,7 +21,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, PartitionKey};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
 use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse, PartitionData, ReplicaState};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use sakia_remote::wal_tag::{FetchPlace, WalRequest, WalResponse, WalTagError, Wants};
+use sakia_remote::wal::fetch_tags::{FetchPlace, WalRequest, WalResponse, WalTagError, Wants};
 use tracing::{debug, info, warn};
 
 use super::download::LONG_SLICE_BYTES;

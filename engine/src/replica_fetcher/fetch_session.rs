@@ -1,7 +1,7 @@
 //! The follower's side of an incremental replica fetch session. This module performs no I/O.
 //!
 //! The first fetch of a session lists every partition. Later fetches carry only changes, and responses carry only
-//! watermark updates. [`sakia_remote::wal_tag`] defines the encoding.
+//! watermark updates. [`sakia_remote::wal::fetch_tags`] defines the encoding.
 //!
 //! Invariant: an entry keeps its generation and leader epoch for the whole session, so a response always applies to the
 //! state that requested it (R7). A partition stays in the session while it is backing off.
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta, PartitionKey};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchTopic};
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::wal_tag::{Change, News, RowState};
+use sakia_remote::wal::fetch_tags::{Change, News, RowState};
 use sakia_replication::fetch_table::grown;
 
 use super::FetchedPartition;

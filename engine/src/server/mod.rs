@@ -40,7 +40,7 @@ use sakia_io::{Class, Receiver, Reply, ShardHandle, ShardSpec, Signal, Spawner, 
 use sakia_log::checkpoint::FolderRole;
 use sakia_log::folder::DataFolder;
 use sakia_metrics::Registry;
-use sakia_remote::ObjectStore;
+use sakia_store::ObjectStore;
 use tracing::{error, info, warn};
 
 use self::error::ServerError;

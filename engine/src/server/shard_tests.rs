@@ -55,7 +55,7 @@ use sakia_protocol::messages::list_offsets::{
 };
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use sakia_remote::wal_tag::{Change, FetchPlace, WalRequest, Wants};
+use sakia_remote::wal::fetch_tags::{Change, FetchPlace, WalRequest, Wants};
 use sakia_replication::IsrProposal;
 use sakia_replication::read_ahead::Through;
 

@@ -15,10 +15,11 @@ use sakia_log::{AtLeastOne, ClosedSegment};
 use sakia_protocol::batch::{ScanEnd, crc, headers, scan};
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::limits::TIER_PART_BYTES;
-use sakia_remote::store::pages::list_all;
-use sakia_remote::store::{CreateOnly, Put};
-use sakia_remote::tier::{Contents, Copied, Part, SegmentState, TierEvent, TierSegment};
-use sakia_remote::{ObjectKey, ObjectStore, StoreError};
+use sakia_remote::request::{CreateOnly, Put};
+use sakia_remote::tiered::{Contents, Copied, Part, SegmentState, TierEvent, TierSegment};
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::ObjectStore;
+use sakia_store::pages::list_all;
 use tracing::{info, warn};
 
 use super::error::TieringError;

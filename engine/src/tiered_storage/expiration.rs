@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use sakia_io::{Backoff, Class, now, sleep, spawn, wall_clock_ms};
 use sakia_log::retention::RetentionSettings;
-use sakia_remote::store::pages::delete_all;
-use sakia_remote::tier::SegmentState;
-use sakia_remote::tier::event::{PartitionState, Subject};
+use sakia_remote::tiered::SegmentState;
+use sakia_remote::tiered::event::{PartitionState, Subject};
+use sakia_store::pages::delete_all;
 use tracing::{info, warn};
 
 use super::error::TieringError;

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use sakia_io::fs::NEW_ENDING;
 use sakia_io::{Class, fs, spawn};
 use sakia_protocol::ids::{PartitionIndex, PartitionKey, Uuid};
-use sakia_remote::tier::Contents;
+use sakia_remote::tiered::Contents;
 use tracing::{debug, warn};
 
 use super::lru::Recency;
@@ -242,7 +242,7 @@ mod tests {
     use sakia_io::sim::{Failing, Machine, World};
     use sakia_io::sleep;
     use sakia_protocol::ids::Offset;
-    use sakia_remote::tier::Part;
+    use sakia_remote::tiered::Part;
 
     use super::*;
 

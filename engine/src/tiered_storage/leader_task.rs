@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use sakia_io::{Class, spawn};
 use sakia_protocol::ids::Uuid;
-use sakia_remote::tier::{Copied, SegmentChange, SegmentState, TierEvent};
+use sakia_remote::tiered::{Copied, SegmentChange, SegmentState, TierEvent};
 use tracing::warn;
 
 use super::error::TieringError;

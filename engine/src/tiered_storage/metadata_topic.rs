@@ -21,8 +21,8 @@ use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, Partiti
 use sakia_protocol::list_offsets::EARLIEST;
 use sakia_protocol::messages::fetch::{EpochEndOffset, FetchPartition, FetchRequest, FetchTopic, PartitionData};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use sakia_remote::tier::event::{PartitionState, Subject, decode, encode, place_of, produce_request};
-use sakia_remote::tier::{
+use sakia_remote::tiered::event::{PartitionState, Subject, decode, encode, place_of, produce_request};
+use sakia_remote::tiered::{
     SegmentChange, SegmentState, TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC, TierEvent,
 };
 use tracing::warn;

@@ -10,9 +10,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{now, sleep};
-use sakia_remote::store::ListedObject;
-use sakia_remote::store::pages::{Pages, clock_ms, delete_all, is_older};
-use sakia_remote::{ObjectKey, ObjectStore, StoreError};
+use sakia_remote::request::ListedObject;
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::ObjectStore;
+use sakia_store::pages::{Pages, clock_ms, delete_all, is_older};
 use tracing::{debug, info, warn};
 
 use super::TieredStorage;

@@ -4,7 +4,7 @@
 //! randomly triggers no prefetch and is charged only for the parts that it reads.
 
 use sakia_protocol::ids::Offset;
-use sakia_remote::tier::Contents;
+use sakia_remote::tiered::Contents;
 
 use super::Tiered;
 use super::read_cache::PartPlace;

@@ -20,8 +20,9 @@ use bytes::Bytes;
 use sakia_io::{Class, blocking, now, sleep, spawn};
 use sakia_protocol::batch::crc;
 use sakia_protocol::ids::{PartitionKey, Uuid};
-use sakia_remote::tier::{Contents, TierSpace};
-use sakia_remote::{ObjectKey, ObjectStore, StoreError};
+use sakia_remote::tiered::{Contents, TierSpace};
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::ObjectStore;
 use tracing::warn;
 
 use super::cost_attribution::ClientCosts;

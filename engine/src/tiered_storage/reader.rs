@@ -18,7 +18,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::{Offset, Uuid};
-use sakia_remote::tier::Contents;
+use sakia_remote::tiered::Contents;
 
 use super::Tiered;
 use super::batches::{Found, select};

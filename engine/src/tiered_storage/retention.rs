@@ -53,7 +53,7 @@ mod tests {
     use std::time::Duration;
 
     use sakia_protocol::ids::{BrokerId, LeaderEpoch, Uuid};
-    use sakia_remote::tier::TierSegment;
+    use sakia_remote::tiered::TierSegment;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sakia_io::{now, random_u64, sleep};
 use sakia_remote::StoreError;
-use sakia_remote::store::retry::{Decision, Retries, RetryPolicy};
+use sakia_store::retry::{Decision, Retries, RetryPolicy};
 
 /// The time after which a request is no longer retried.
 const TIER_PATIENCE: Duration = Duration::from_secs(30);

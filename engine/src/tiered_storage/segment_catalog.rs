@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
-use sakia_remote::tier::{SegmentState, TierEvent, TierSegment};
+use sakia_remote::tiered::{SegmentState, TierEvent, TierSegment};
 
 /// A segment in tiered storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -299,7 +299,7 @@ pub fn agreed_end(segment: &TierSegment, epochs: &EpochCache) -> Option<Offset> 
 #[cfg(test)]
 mod tests {
     use sakia_protocol::ids::BrokerId;
-    use sakia_remote::tier::{Copied, SegmentChange};
+    use sakia_remote::tiered::{Copied, SegmentChange};
 
     use super::*;
 

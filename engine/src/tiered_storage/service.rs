@@ -12,9 +12,9 @@ use sakia_metrics::Waits;
 use sakia_network::remote_read_throttle::RightOfWay;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
-use sakia_remote::ObjectStore;
-use sakia_remote::store::Purpose;
-use sakia_remote::tier::TierSpace;
+use sakia_remote::cost::Purpose;
+use sakia_remote::tiered::TierSpace;
+use sakia_store::ObjectStore;
 
 use super::index_cache::ContentsFiles;
 use super::leader_task::LeaderTask;
@@ -29,8 +29,7 @@ use crate::partition::Partition;
 use crate::partition::remote_reader::{
     ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
 };
-use crate::replica_manager::ReplicaListener;
-use crate::replica_manager::ReplicaManager;
+use crate::replica_manager::{ReplicaListener, ReplicaManager};
 
 /// The capacity of the read cache, summed over all shards of a broker.
 const READ_CACHE_BYTES: usize = 256 << 20;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_config::TierSettings;
-use sakia_remote::ObjectStore;
+use sakia_store::ObjectStore;
 
 use super::cost_attribution::ClientCosts;
 use super::metrics::TieredStorageMetrics;

@@ -6,15 +6,14 @@ use std::time::Duration;
 use sakia_io::sim::{Crash, Random};
 use sakia_io::sleep;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_remote::store::simulated::{Faults, Reach};
+use sakia_store::simulated::{Faults, Reach};
 use tracing::{Level, debug};
 
-use crate::checks;
 use crate::cluster::{Cluster, FOLDER, Shape};
 use crate::history::{History, Place, Promise};
 use crate::kafka::Kafka;
-use crate::producer::{self, Writing};
-use crate::trace;
+use crate::producer::Writing;
+use crate::{checks, producer, trace};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);

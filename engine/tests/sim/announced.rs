@@ -10,14 +10,14 @@ use sakia_io::sleep;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::list_offsets::EARLIEST;
-use sakia_remote::object::read_head;
+use sakia_remote::wal::object::read_head;
 
-use crate::checks;
 use crate::cluster::{Cluster, Shape};
 use crate::history::{History, Promise};
 use crate::kafka::{Kafka, ProducedTo};
 use crate::objects::objects_left;
-use crate::producer::{self, Writing};
+use crate::producer::Writing;
+use crate::{checks, producer};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const TOPIC: &str = "__remote_wal_log_metadata";

@@ -6,14 +6,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sim::Crash;
-use sakia_remote::store::Verb;
+use sakia_remote::cost::Verb;
 
-use crate::checks;
 use crate::cluster::{Cluster, Shape};
-use crate::control::{self, write_all};
+use crate::control::write_all;
 use crate::history::{History, Place, Promise};
 use crate::kafka::Kafka;
-use crate::producer::{self, Writing};
+use crate::producer::Writing;
+use crate::{checks, control, producer};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(10);

@@ -14,19 +14,20 @@ use bytes::Bytes;
 use sakia_io::sleep;
 use sakia_protocol::batch::{ScanEnd, for_each_record, scan};
 use sakia_protocol::list_offsets::LATEST;
-use sakia_remote::get::{SliceBytes, open_object};
-use sakia_remote::object::read_head;
-use sakia_remote::seal::is_seal;
-use sakia_remote::store::{SimulatedBucket, Verb};
-use sakia_remote::{ObjectReference, ReferencedObject, stream_checkpoint};
+use sakia_remote::cost::Verb;
+use sakia_remote::wal::get::{SliceBytes, open_object};
+use sakia_remote::wal::object::read_head;
+use sakia_remote::wal::seal::is_seal;
+use sakia_remote::wal::stream_checkpoint;
+use sakia_remote::{ObjectReference, ReferencedObject};
+use sakia_store::SimulatedBucket;
 
 use crate::cluster::{Cluster, FOLDER, Node, is_label};
-use crate::confirmed;
 use crate::consumer::{Consumer, Source};
-use crate::creations;
 use crate::history::{History, PartitionHistory, Place, Promise, name_of, writer_and_number};
 use crate::kafka::Kafka;
 use crate::scenario::IN_TIER;
+use crate::{confirmed, creations};
 
 /// Longer than any chain of timeouts in a healed cluster: sessions, lags, breakers, retries.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(60);

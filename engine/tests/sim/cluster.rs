@@ -16,11 +16,12 @@ use sakia_io::sim::{Client, Crash, Machine, World};
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Spawner, fs, sleep};
 use sakia_metadata::store_capability::Confirms;
 use sakia_metrics::Registry;
+use sakia_remote::ObjectKey;
+use sakia_remote::cost::{StatusClass, StoreCounters, Verb};
 use sakia_remote::key::KeySpace;
-use sakia_remote::store::simulated::Latency;
-use sakia_remote::store::{SimulatedBucket, SimulatedStore, StatusClass, StoreCounters, Verb};
 use sakia_remote::url::zones;
-use sakia_remote::{ObjectKey, ObjectStore};
+use sakia_store::simulated::Latency;
+use sakia_store::{ObjectStore, SimulatedBucket, SimulatedStore};
 
 use crate::history::History;
 use crate::kafka::Kafka;
@@ -228,7 +229,7 @@ impl Cluster {
     pub fn heal(&mut self) {
         self.world.network().heal_all();
         for bucket in &self.buckets {
-            bucket.change_faults(|faults| *faults = sakia_remote::store::simulated::Faults::default());
+            bucket.change_faults(|faults| *faults = sakia_store::simulated::Faults::default());
         }
         for node in self.brokers.iter().chain(&self.controllers) {
             node.machine.disk().heal();

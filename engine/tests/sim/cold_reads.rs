@@ -9,9 +9,10 @@ use sakia_io::{Class, now, spawn};
 use sakia_protocol::batch::headers;
 use sakia_protocol::list_offsets::EARLIEST_LOCAL;
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
-use sakia_remote::store::simulated::Reach;
-use sakia_remote::store::{SimulatedStore, Verb};
-use sakia_remote::{ObjectKey, ObjectStore};
+use sakia_remote::ObjectKey;
+use sakia_remote::cost::Verb;
+use sakia_store::simulated::Reach;
+use sakia_store::{ObjectStore, SimulatedStore};
 
 use crate::checks;
 use crate::history::Place;

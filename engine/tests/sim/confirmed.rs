@@ -16,11 +16,11 @@ use sakia_io::{now, sleep};
 use sakia_protocol::batch::for_each_record;
 use sakia_protocol::ids::{Offset, PartitionIndex, PartitionKey};
 use sakia_protocol::list_offsets::LATEST_TIERED;
-use sakia_remote::direct::{Assembly, Committed};
-use sakia_remote::get::SliceBytes;
 use sakia_remote::key::{GAPLESS, KeySpace, StreamId};
-use sakia_remote::seal::is_seal;
-use sakia_remote::store::SimulatedBucket;
+use sakia_remote::wal::assembler::{Assembly, Committed};
+use sakia_remote::wal::get::SliceBytes;
+use sakia_remote::wal::seal::is_seal;
+use sakia_store::SimulatedBucket;
 
 use crate::checks::open_whole;
 use crate::cluster::{Cluster, is_label, key_space};

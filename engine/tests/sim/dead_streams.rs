@@ -8,15 +8,14 @@ use std::time::Duration;
 use sakia_io::sim::Crash;
 use sakia_protocol::ids::BrokerId;
 use sakia_remote::ObjectKey;
-use sakia_remote::garbage::cleaner;
+use sakia_remote::wal::gc::cleaner;
 
-use crate::checks;
 use crate::cluster::{Cluster, Shape, key_space};
-use crate::confirmed;
 use crate::history::{History, Place, Promise};
 use crate::kafka::Kafka;
 use crate::objects::objects_below;
-use crate::producer::{self, Writing};
+use crate::producer::Writing;
+use crate::{checks, confirmed, producer};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);

@@ -8,16 +8,16 @@ use std::time::Duration;
 use sakia_io::sim::Crash;
 use sakia_io::sleep;
 use sakia_protocol::ids::{PartitionIndex, PartitionKey};
-use sakia_remote::ObjectStore;
-use sakia_remote::direct::Committed;
-use sakia_remote::store::direct::{self, Piece};
-use sakia_remote::store::simulated::Reach;
+use sakia_remote::wal::assembler::Committed;
+use sakia_store::direct::Piece;
+use sakia_store::simulated::Reach;
+use sakia_store::{ObjectStore, direct};
 
-use crate::checks;
 use crate::cluster::{Cluster, Shape};
 use crate::history::{History, Place, Promise};
 use crate::kafka::{Kafka, Read};
-use crate::producer::{self, Writing};
+use crate::producer::Writing;
+use crate::{checks, producer};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);

@@ -12,16 +12,15 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::list_offsets::LATEST;
 use sakia_remote::ObjectKey;
 use sakia_remote::limits::LIST_NAMES_MAX;
-use sakia_remote::object::read_head;
-use sakia_remote::seal::is_seal;
-use sakia_remote::store::simulated::Reach;
+use sakia_remote::wal::object::read_head;
+use sakia_remote::wal::seal::is_seal;
+use sakia_store::simulated::Reach;
 
-use crate::checks;
 use crate::cluster::{Cluster, FOLDER, Shape};
 use crate::history::{History, Place, Promise, writer_and_number};
 use crate::kafka::Kafka;
-use crate::producer::{self, Writing};
-use crate::trace;
+use crate::producer::Writing;
+use crate::{checks, producer, trace};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const UNCLEAN: &str = "kafka_controller_controllerstats_uncleanleaderelections_total";

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sakia_io::sleep;
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
-use sakia_remote::tier::TIER_METADATA_TOPIC;
+use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 use crate::cluster::{Cluster, Shape};
 use crate::draw::TIER;

@@ -40,7 +40,7 @@ use sakia_protocol::messages::offset_for_leader_epoch::{
 use sakia_protocol::messages::produce::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, TopicProduceData,
 };
-use sakia_remote::direct::Committed;
+use sakia_remote::wal::assembler::Committed;
 use tracing::debug;
 
 use crate::history::Place;

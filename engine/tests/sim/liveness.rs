@@ -12,9 +12,10 @@ use sakia_io::sim::{Crash, Random};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_remote::ObjectKey;
-use sakia_remote::object::read_head;
-use sakia_remote::store::simulated::Reach;
-use sakia_remote::store::{SimulatedBucket, StoreCounts, Verb};
+use sakia_remote::cost::{StoreCounts, Verb};
+use sakia_remote::wal::object::read_head;
+use sakia_store::SimulatedBucket;
+use sakia_store::simulated::Reach;
 
 use crate::cluster::{Cluster, Shape, TWO_BUCKETS, object_key};
 use crate::consumer::{Consumer, Source};

@@ -11,14 +11,14 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::scan;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 use sakia_remote::key::StreamId;
-use sakia_remote::store::simulated::Reach;
+use sakia_store::simulated::Reach;
 
-use crate::checks;
 use crate::cluster::{Cluster, FOLDER, Shape, key_space};
 use crate::history::{History, Place, Promise};
 use crate::holes::elect;
 use crate::kafka::Kafka;
-use crate::producer::{self, Writing};
+use crate::producer::Writing;
+use crate::{checks, producer};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

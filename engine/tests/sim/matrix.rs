@@ -8,7 +8,7 @@ use std::time::Duration;
 use sakia_io::sim::Random;
 use sakia_remote::ObjectKey;
 use sakia_remote::key::GAPLESS;
-use sakia_remote::store::SimulatedBucket;
+use sakia_store::SimulatedBucket;
 
 use crate::cluster::key_space;
 use crate::path_steps::PathStep;

@@ -5,20 +5,18 @@ use std::time::Duration;
 
 use sakia_io::sim::{Crash, Random};
 use sakia_remote::ObjectKey;
+use sakia_remote::cost::Verb;
 use sakia_remote::key::GAPLESS;
-use sakia_remote::seal::is_seal;
-use sakia_remote::store::{SimulatedBucket, Verb};
+use sakia_remote::wal::seal::is_seal;
+use sakia_store::SimulatedBucket;
 
-use crate::announced;
-use crate::checks;
 use crate::cluster::{Cluster, Shape, TWO_BUCKETS};
 use crate::history::{History, Place, Promise};
-use crate::holes;
 use crate::kafka::Kafka;
-use crate::moves;
-use crate::producer::{self, Writing};
+use crate::producer::Writing;
 use crate::scenario::{Fault, Side, Step};
 use crate::steered::{Load, Required, Steered};
+use crate::{announced, checks, holes, moves, producer};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -431,9 +429,9 @@ fn what_memory_let_go_while_the_bucket_was_away_reaches_it_from_the_disk() {
     write("w0", Promise::Leader);
     write("w1", Promise::All);
     cluster.world.run_for(Duration::from_secs(2));
-    cluster.bucket.change_faults(|faults| faults.reach = sakia_remote::store::simulated::Reach::Down);
+    cluster.bucket.change_faults(|faults| faults.reach = sakia_store::simulated::Reach::Down);
     cluster.world.run_for(Duration::from_secs(12));
-    cluster.bucket.change_faults(|faults| faults.reach = sakia_remote::store::simulated::Reach::Up);
+    cluster.bucket.change_faults(|faults| faults.reach = sakia_store::simulated::Reach::Up);
     checks::finish(&mut cluster, &history, &[]);
 }
 

@@ -20,9 +20,9 @@ use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST, LATEST_TIER
 use sakia_protocol::messages::fetch::{AbortedTransaction, FetchPartition, FetchRequest, FetchTopic, PartitionData};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use sakia_remote::ObjectKey;
-use sakia_remote::store::Verb;
-use sakia_remote::tier::event::{Subject, encode, place_of, produce_request};
-use sakia_remote::tier::{
+use sakia_remote::cost::Verb;
+use sakia_remote::tiered::event::{Subject, encode, place_of, produce_request};
+use sakia_remote::tiered::{
     Contents, Copied, SegmentChange, SegmentState, TIER_METADATA_TOPIC, TierEvent, TierSegment, TierSpace,
 };
 

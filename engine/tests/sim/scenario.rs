@@ -8,25 +8,19 @@ use std::time::Duration;
 use sakia_io::sim::{Crash, Failing, Machine, Random};
 use sakia_io::{Moment, sleep};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_remote::store::simulated::Reach;
+use sakia_store::simulated::Reach;
 use tracing::info;
 
-use crate::ack_switches;
-use crate::checks;
-use crate::churn;
 use crate::cluster::{Cluster, FOLDER, Shape, object_key};
-use crate::commits;
 use crate::confirmed::Confirmed;
 use crate::consumer::{Consumer, Source};
-use crate::creations;
-use crate::damage;
-use crate::elections;
 use crate::history::{History, Place, Promise};
 use crate::kafka::Kafka;
 use crate::path_steps::PathStep;
-use crate::prefixes::{self, Prefixes};
-use crate::producer::{self, Writing};
+use crate::prefixes::Prefixes;
+use crate::producer::Writing;
 use crate::witness::Witness;
+use crate::{ack_switches, checks, churn, commits, creations, damage, elections, prefixes, producer};
 
 /// How long load and faults last.
 pub const LENGTH: Duration = Duration::from_secs(5);

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use sakia_remote::store::simulated::Reach;
+use sakia_store::simulated::Reach;
 
-use crate::checks;
 use crate::cluster::{Cluster, Shape};
 use crate::consumer::{Consumer, Source};
 use crate::history::{History, Place, Promise};
 use crate::kafka::Kafka;
-use crate::producer::{self, Writing};
+use crate::producer::Writing;
+use crate::{checks, producer};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);

@@ -10,15 +10,15 @@ use sakia_io::sleep;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression};
 use sakia_protocol::ids::{ProducerEpoch, ProducerId};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL};
-use sakia_remote::stream_checkpoint::decode;
+use sakia_remote::wal::stream_checkpoint::decode;
 
-use crate::checks;
 use crate::cluster::{Cluster, Shape};
 use crate::consumer::{Consumer, Source};
 use crate::history::{History, Place, Promise};
 use crate::kafka::Kafka;
 use crate::objects::objects_below;
-use crate::producer::{self, Writing};
+use crate::producer::Writing;
+use crate::{checks, producer};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);

@@ -14,10 +14,10 @@ use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression, NewRecord}
 use sakia_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LARGEST, LATEST, LATEST_TIERED};
 use sakia_remote::ObjectKey;
-use sakia_remote::store::simulated::Reach;
-use sakia_remote::store::{StatusClass, Verb};
-use sakia_remote::tier::event::{PartitionState, decode};
-use sakia_remote::tier::{TIER_METADATA_TOPIC, TierEvent};
+use sakia_remote::cost::{StatusClass, Verb};
+use sakia_remote::tiered::event::{PartitionState, decode};
+use sakia_remote::tiered::{TIER_METADATA_TOPIC, TierEvent};
+use sakia_store::simulated::Reach;
 
 use crate::cluster::{Cluster, FOLDER, Shape};
 use crate::consumer::{Consumer, Source};

@@ -9,8 +9,8 @@ use sakia_io::wall_clock_ms;
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::{BrokerId, Offset};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
-use sakia_remote::tier::event::{Subject, decode, encode, place_of, produce_request};
-use sakia_remote::tier::{SegmentChange, SegmentState, TIER_METADATA_TOPIC, TierEvent, TierSegment};
+use sakia_remote::tiered::event::{Subject, decode, encode, place_of, produce_request};
+use sakia_remote::tiered::{SegmentChange, SegmentState, TIER_METADATA_TOPIC, TierEvent, TierSegment};
 
 use crate::checks;
 use crate::consumer::Source;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sakia_io::sim::Crash;
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
-use sakia_remote::tier::TIER_METADATA_TOPIC;
+use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 use crate::checks;
 use crate::kafka::Kafka;

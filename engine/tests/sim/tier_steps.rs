@@ -12,9 +12,9 @@ use sakia_io::sim::Crash;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::ids::{BrokerId, Offset};
 use sakia_protocol::list_offsets::EARLIEST;
+use sakia_remote::cost::Verb;
 use sakia_remote::limits::TIER_PART_BYTES;
-use sakia_remote::store::Verb;
-use sakia_remote::tier::{SegmentState, TIER_METADATA_TOPIC, TierEvent};
+use sakia_remote::tiered::{SegmentState, TIER_METADATA_TOPIC, TierEvent};
 
 use crate::history::Promise;
 use crate::kafka::Kafka;

@@ -13,10 +13,11 @@ use std::time::{Duration, Instant};
 
 use sakia_io::{Class, ShardSpec, Spawner, Threads, now, spawn};
 use sakia_protocol::batch::headers;
-use sakia_remote::store::StoreError;
-use sakia_remote::store::open::open_all;
-use sakia_remote::store::pages::list_all;
-use sakia_remote::{ObjectKey, ObjectStore};
+use sakia_remote::ObjectKey;
+use sakia_remote::request::StoreError;
+use sakia_store::ObjectStore;
+use sakia_store::open::open_all;
+use sakia_store::pages::list_all;
 
 use crate::end_to_end::fetch;
 use crate::failure::Failure;

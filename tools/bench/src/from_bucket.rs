@@ -1,7 +1,7 @@
 //! Reads partitions directly from the cluster's buckets, and fetches from brokers only the offsets that no object
 //! contains.
 //!
-//! A dedicated shard downloads objects with `sakia_remote::store::direct` and passes them through a bounded queue to
+//! A dedicated shard downloads objects with `sakia_store::direct` and passes them through a bounded queue to
 //! the calling thread, which validates and counts them.
 
 use std::collections::BTreeMap;
@@ -12,10 +12,11 @@ use sakia_bench::failure::Failure;
 use sakia_bench::wire::Client;
 use sakia_io::{ShardSpec, Spawner, Threads};
 use sakia_protocol::ids::{Offset, PartitionKey};
-use sakia_remote::ObjectStore;
-use sakia_remote::store::direct::{self, Piece};
-use sakia_remote::store::open::open_all;
-use sakia_remote::store::{StoreError, Verb};
+use sakia_remote::cost::Verb;
+use sakia_remote::request::StoreError;
+use sakia_store::direct::Piece;
+use sakia_store::open::open_all;
+use sakia_store::{ObjectStore, direct};
 
 use crate::content::Content;
 use crate::from_brokers::read_range;

@@ -17,7 +17,7 @@ use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRe
 use sakia_protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
-use sakia_remote::direct::Committed;
+use sakia_remote::wal::assembler::Committed;
 
 /// How long to retry `NOT_LEADER_OR_FOLLOWER`. A broker opens the logs of a new topic only after the metadata names it
 /// as leader.

@@ -8,16 +8,16 @@
 //! `az://account/container/prefix` or `file:///dir`. The suite writes under a unique sub-prefix and deletes its objects
 //! when it passes. It stops at the first failed check.
 
-#[path = "../tests/every_store/suite.rs"]
+#[path = "../tests/stores/every_store/suite.rs"]
 mod suite;
 
 use std::time::{Duration, SystemTime};
 
-use sakia_remote::store::cloud::{self, CloudSettings};
-use sakia_remote::store::file::{self, FileSettings};
-use sakia_remote::store::s3::{self, S3Credentials, S3Settings};
-use sakia_remote::store::{ObjectStore, ThreadedStore};
 use sakia_remote::url::StorageUrl;
+use sakia_store::cloud::CloudSettings;
+use sakia_store::file::FileSettings;
+use sakia_store::s3::{S3Credentials, S3Settings};
+use sakia_store::{ObjectStore, ThreadedStore, cloud, file, s3};
 
 use suite::Clients;
 

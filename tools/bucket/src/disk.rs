@@ -6,15 +6,16 @@
 //! Nothing is synced, so objects survive a process restart but not a power loss.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
+use std::fs::{File, TryLockError};
+use std::io::Write;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::SystemTime;
+use std::{fs, io};
 
-use sakia_remote::path::{Part, part_of, path_of};
+use sakia_store::path::{Part, part_of, path_of};
 
 /// The indexed metadata of an object.
 #[derive(Clone, Debug)]

@@ -6,7 +6,7 @@
 //! - `http` handles each request and injects the faults from `fault`.
 //! - `ledger` counts requests, so that tests can check a broker's own metrics against it.
 //! - `express` authenticates requests to S3 Express buckets.
-//! - `s3` implements the S3 operations on top of `disk`, which names files with `sakia_remote::path`.
+//! - `s3` implements the S3 operations on top of `disk`, which names files with `sakia_store::path`.
 
 mod disk;
 mod express;

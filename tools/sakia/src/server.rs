@@ -23,7 +23,7 @@ use sakia_engine::tiered_storage::TierStore;
 use sakia_io::{Threads, with_bulk_threads};
 use sakia_metadata::store_capability::Confirms;
 use sakia_metrics::Registry;
-use sakia_remote::store::open::Opened;
+use sakia_store::open::Opened;
 use tracing::{info, warn};
 use tracing_subscriber::EnvFilter;
 

@@ -11,13 +11,13 @@ use sakia_config::Settings;
 use sakia_engine::cluster::store_capabilities::Confirming;
 use sakia_io::{ShardSpec, Spawner, Threads, random_u64};
 use sakia_metadata::store_capability::Confirms;
-use sakia_remote::ObjectStore;
+use sakia_remote::cost::Purpose;
 use sakia_remote::key::ObjectKey;
-use sakia_remote::store::open::Opened;
-use sakia_remote::store::probe::{Lack, Probed, probe};
-use sakia_remote::store::s3::{S3Credentials, S3Settings};
-use sakia_remote::store::{Purpose, ThreadedStore, open, s3};
 use sakia_remote::url::S3Url;
+use sakia_store::open::Opened;
+use sakia_store::probe::{Lack, Probed, probe};
+use sakia_store::s3::{S3Credentials, S3Settings};
+use sakia_store::{ObjectStore, ThreadedStore, open, s3};
 use tracing::{info, warn};
 
 use crate::failure::Failure;

@@ -23,8 +23,8 @@ use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use sakia_protocol::messages::metadata::{MetadataResponse, MetadataResponsePartition, MetadataResponseTopic};
-use sakia_remote::tier::TIER_METADATA_TOPIC;
-use sakia_remote::tier::event::decode;
+use sakia_remote::tiered::TIER_METADATA_TOPIC;
+use sakia_remote::tiered::event::decode;
 use serde_json::{Value, json};
 
 use crate::client::{Client, address_of, check};

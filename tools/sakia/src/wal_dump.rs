@@ -3,15 +3,14 @@
 use std::path::Path;
 
 use clap::Subcommand;
-use sakia_remote::ObjectStore as _;
 use sakia_remote::key::ObjectKey;
-use sakia_remote::object::{HeadView, ObjectError, SliceHeader, read_head};
+use sakia_remote::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
+use sakia_store::ObjectStore as _;
 use serde_json::{Value, json};
 
-use crate::Shown;
 use crate::failure::Failure;
 use crate::output::{print, row, table};
-use crate::store;
+use crate::{Shown, store};
 
 /// The size of the first GET. Most object headers are shorter.
 const FIRST_READ_BYTES: usize = 4096;
@@ -55,7 +54,7 @@ fn fetch(key: &str, url: &str) -> Result<Vec<u8>, Failure> {
             let bytes = match opened.store.get(&key, 0..end).await {
                 Ok(bytes) => bytes,
                 // The object is shorter than the requested range.
-                Err(sakia_remote::store::StoreError::OutOfRange { length: Some(length), .. }) => {
+                Err(sakia_remote::request::StoreError::OutOfRange { length: Some(length), .. }) => {
                     opened.store.get(&key, 0..length).await?
                 }
                 Err(error) => return Err(error),

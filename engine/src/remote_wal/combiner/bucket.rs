@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use sakia_config::WalSettings;
 use sakia_io::{Moment, now};
-use sakia_remote::ObjectStore;
-use sakia_remote::store::Purpose;
-use sakia_remote::store::hedge::Hedge;
+use sakia_remote::cost::Purpose;
 use sakia_replication::{Admission, Breaker};
+use sakia_store::ObjectStore;
+use sakia_store::hedge::Hedge;
 use tracing::{info, warn};
 
 use crate::partition::bucket_state::BucketState;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use sakia_io::{Backoff, LogRateLimiter, now, sleep, timeout};
 use sakia_remote::StoreError;
 use sakia_remote::key::KeySpace;
-use sakia_remote::store::label::{Disagreement, agree};
+use sakia_store::label::{Disagreement, agree};
 use tracing::{error, warn};
 
 use super::bucket::Bucket;

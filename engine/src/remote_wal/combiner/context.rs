@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use sakia_config::Settings;
 use sakia_io::{Receiver, Sender};
 use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
+use sakia_remote::StoreError;
 use sakia_remote::key::{KeySpace, StreamId};
-use sakia_remote::{ObjectStore, StoreError};
+use sakia_store::ObjectStore;
 
 use super::CombinerStart;
 use super::bucket::Bucket;

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{now, sleep};
-use sakia_remote::store::label::LABEL_LENGTH;
+use sakia_store::label::LABEL_LENGTH;
 
 use super::bucket::Bucket;
 use super::context::CombinerContext;

@@ -29,7 +29,7 @@ use std::sync::atomic::AtomicI64;
 use sakia_config::Settings;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{Class, Receiver, Reply, Sender, spawn, timeout};
-use sakia_remote::ObjectStore;
+use sakia_store::ObjectStore;
 
 use super::cost_meter::CostMeter;
 use super::downloader::Downloader;

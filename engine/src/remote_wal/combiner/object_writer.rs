@@ -10,15 +10,16 @@ use std::time::Duration;
 
 use sakia_io::sync::notify::Wake;
 use sakia_io::{LogRateLimiter, blocking, now, random_bytes, wall_clock_ms};
-use sakia_remote::cost::ceiling::{Ceiling, Reach};
-use sakia_remote::frozen::Identity;
+use sakia_remote::FrozenObject;
+use sakia_remote::cost::rate_limit::{Ceiling, Reach};
 use sakia_remote::key::{KeySpace, StreamId};
-use sakia_remote::object::ObjectId;
-use sakia_remote::pack::FrozenPlan;
-use sakia_remote::store::retry::RetryPolicy;
-use sakia_remote::store::settled::{Again, Unsettled, put_settled};
-use sakia_remote::{FrozenObject, compress};
+use sakia_remote::wal::compress;
+use sakia_remote::wal::frozen::Identity;
+use sakia_remote::wal::object::ObjectId;
+use sakia_remote::wal::pack::FrozenPlan;
 use sakia_replication::IndexedSlice;
+use sakia_store::retry::RetryPolicy;
+use sakia_store::upload::{Again, Unsettled, put_settled};
 use tracing::warn;
 
 use super::bucket::Bucket;

@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::{Class, LogRateLimiter, now, spawn};
-use sakia_remote::frozen::Identity;
-use sakia_remote::garbage::Garbage;
 use sakia_remote::key::{KeySpace, StreamId};
-use sakia_remote::pack::{FrozenPlan, Offered, PackSettings, Packer, ReadyRange};
-use sakia_remote::store::settled::Unsettled;
+use sakia_remote::wal::frozen::Identity;
+use sakia_remote::wal::gc::Garbage;
+use sakia_remote::wal::pack::{FrozenPlan, Offered, PackSettings, Packer, ReadyRange};
 use sakia_remote::{FrozenObject, ObjectReference};
 use sakia_replication::Admission;
+use sakia_store::upload::Unsettled;
 use tracing::{error, warn};
 
 use super::bucket::Bucket;

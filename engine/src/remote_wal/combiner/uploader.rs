@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Class, LogRateLimiter, now, spawn};
-use sakia_remote::pack::PackSettings;
+use sakia_remote::wal::pack::PackSettings;
 use tracing::info;
 
 use super::bucket_selection::{check_other_buckets, select_bucket};

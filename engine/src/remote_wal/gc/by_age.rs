@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use sakia_io::{Backoff, sleep};
 use sakia_remote::ObjectKey;
-use sakia_remote::garbage::Deletion;
-use sakia_remote::store::label::written_ms;
+use sakia_remote::wal::gc::Deletion;
+use sakia_store::label::written_ms;
 
 use super::{GcError, WalGc};
 use crate::remote_wal::combiner::bucket::Bucket;

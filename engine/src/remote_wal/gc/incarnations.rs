@@ -17,9 +17,10 @@ use sakia_io::{oneshot, sleep};
 use sakia_protocol::ids::Uuid;
 use sakia_remote::ObjectKey;
 use sakia_remote::key::{KeySpace, root_of};
-use sakia_remote::store::label::{Disagreement, agree, renew, written_ms};
-use sakia_remote::store::pages::{Pages, delete_all, is_older};
-use sakia_remote::store::{ObjectStore, StoreError};
+use sakia_remote::request::StoreError;
+use sakia_store::ObjectStore;
+use sakia_store::label::{Disagreement, agree, renew, written_ms};
+use sakia_store::pages::{Pages, delete_all, is_older};
 use tracing::{debug, info};
 
 use super::WalGc;

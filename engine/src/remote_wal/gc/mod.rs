@@ -20,8 +20,8 @@ use std::rc::Rc;
 use sakia_io::{Class, LogRateLimiter, Task, now, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
-use sakia_remote::garbage::cleaner;
 use sakia_remote::key::{KeySpace, StreamId};
+use sakia_remote::wal::gc::cleaner;
 use sakia_remote::{ObjectKey, StoreError};
 use tracing::warn;
 

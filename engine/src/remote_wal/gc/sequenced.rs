@@ -21,11 +21,11 @@ use sakia_protocol::ids::PartitionKey;
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::key::{GAPLESS, KeySpace, StreamId};
 use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_NAMES_MAX};
-use sakia_remote::seal::SEAL_LENGTH;
-use sakia_remote::store::label::written_ms;
-use sakia_remote::store::{CreateOnly, ListedObject, Listing, Put};
-use sakia_remote::stream_checkpoint::encode;
+use sakia_remote::request::{CreateOnly, ListedObject, Listing, Put};
+use sakia_remote::wal::seal::SEAL_LENGTH;
+use sakia_remote::wal::stream_checkpoint::encode;
 use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::label::written_ms;
 
 use super::{GcError, WalGc};
 use crate::cluster::messages::ControlMessage;
@@ -351,8 +351,8 @@ mod tests {
     use sakia_io::{Receiver, Sender, mailbox};
     use sakia_metrics::Registry;
     use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset, PartitionIndex, Uuid};
-    use sakia_remote::ObjectStore;
-    use sakia_remote::store::SimulatedBucket;
+    use sakia_store::ObjectStore;
+    use sakia_store::SimulatedBucket;
 
     use super::*;
     use crate::cluster::messages::CombinerUpdate;

@@ -19,7 +19,7 @@ use sakia_log::AtLeastOne;
 use sakia_metadata::image::Run;
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::Offset;
-use sakia_remote::continuation::PlacedSlice;
+use sakia_remote::wal::scan::PlacedSlice;
 use tracing::{debug, info, warn};
 
 use crate::partition::Partition;

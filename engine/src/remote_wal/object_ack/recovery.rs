@@ -22,9 +22,9 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::continuation::PlacedSlice;
-use sakia_remote::history::Continued;
-use sakia_remote::stream_checkpoint::LogState;
+use sakia_remote::wal::epoch_scan::Continued;
+use sakia_remote::wal::scan::PlacedSlice;
+use sakia_remote::wal::stream_checkpoint::LogState;
 use tracing::{debug, info, warn};
 
 use super::backfill::wal_epochs_below;

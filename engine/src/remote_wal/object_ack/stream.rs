@@ -22,12 +22,12 @@ use sakia_io::{Backoff, Class, LogRateLimiter, Reply, now, sleep, spawn};
 use sakia_protocol::ids::{PartitionKey, Uuid};
 use sakia_protocol::planted::{Planted, is_planted};
 use sakia_remote::cost::Confirming;
-use sakia_remote::frozen::Identity;
 use sakia_remote::key::{GAPLESS, KeySpace, StreamId};
-use sakia_remote::pack::{FrozenPlan, Offered, PackSettings, Packer};
-use sakia_remote::store::settled::{Again, Unsettled};
-use sakia_remote::stream_checkpoint::{Checkpoint, LastSlice, LastSlices, LogStates};
+use sakia_remote::wal::frozen::Identity;
+use sakia_remote::wal::pack::{FrozenPlan, Offered, PackSettings, Packer};
+use sakia_remote::wal::stream_checkpoint::{Checkpoint, LastSlice, LastSlices, LogStates};
 use sakia_remote::{FrozenObject, ObjectKey};
+use sakia_store::upload::{Again, Unsettled};
 use tracing::{error, warn};
 
 use crate::cluster::messages::RunPlace;
@@ -474,7 +474,7 @@ fn merge_log_states(states: &mut LogStates, reported: ToldLogs) {
 mod tests {
     use bytes::Bytes;
     use sakia_protocol::ids::{Offset, PartitionIndex};
-    use sakia_remote::stream_checkpoint::LogState;
+    use sakia_remote::wal::stream_checkpoint::LogState;
 
     use super::*;
 

@@ -20,11 +20,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sync::notify::Wake;
 use sakia_io::{Class, Reply, Task, now, sleep, spawn};
-use sakia_remote::continuation::PlacedSlice;
-use sakia_remote::history::Hole;
-use sakia_remote::object::ObjectError;
-use sakia_remote::store::label::Disagreement;
+use sakia_remote::wal::epoch_scan::Hole;
+use sakia_remote::wal::object::ObjectError;
+use sakia_remote::wal::scan::PlacedSlice;
 use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::label::Disagreement;
 use tracing::info;
 
 use super::combiner::context::CombinerContext;

@@ -9,11 +9,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::{Backoff, Moment, blocking, half_by_chance, now, sleep, timeout};
 use sakia_protocol::ids::PartitionKey;
-use sakia_remote::continuation::PlacedSlice;
-use sakia_remote::get::check_slice;
 use sakia_remote::key::ObjectPlace;
 use sakia_remote::limits::HEAD_BYTES;
-use sakia_remote::object::{HeadView, ObjectError, SliceHeader, read_head};
+use sakia_remote::wal::get::check_slice;
+use sakia_remote::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
+use sakia_remote::wal::scan::PlacedSlice;
 use sakia_remote::{ObjectKey, StoreError};
 
 use crate::remote_wal::combiner::bucket::Bucket;
@@ -140,7 +140,7 @@ mod tests {
 
     use sakia_io::sim::World;
     use sakia_io::{Class, spawn};
-    use sakia_remote::store::SimulatedBucket;
+    use sakia_store::SimulatedBucket;
 
     use super::*;
     use crate::remote_wal::recovery::test_support::{connect, object};

@@ -11,10 +11,10 @@ use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, PartitionKey, Uuid,
 };
 use sakia_remote::FrozenObject;
-use sakia_remote::frozen::Identity;
 use sakia_remote::key::{KeySpace, StreamId};
-use sakia_remote::pack::{BrokerSet, Offered, PackSettings, Packer, ReadyRange};
-use sakia_remote::store::SimulatedBucket;
+use sakia_remote::wal::frozen::Identity;
+use sakia_remote::wal::pack::{BrokerSet, Offered, PackSettings, Packer, ReadyRange};
+use sakia_store::SimulatedBucket;
 
 use crate::partition::bucket_state::BucketState;
 use crate::remote_wal::combiner::bucket::Bucket;

@@ -22,16 +22,16 @@ use sakia_io::{Backoff, Class, Moment, half_by_chance, now, sleep, spawn, timeou
 use sakia_metadata::image::Run;
 use sakia_protocol::ids::{Offset, PartitionKey, Uuid};
 use sakia_protocol::planted::{Planted, is_planted};
-use sakia_remote::continuation::Older;
-use sakia_remote::history::{Continued, RunSearch, Sought};
 use sakia_remote::key::{KeySpace, ObjectPlace, StreamId};
 use sakia_remote::limits::LIST_NAMES_MAX;
-use sakia_remote::seal::{SEAL_LENGTH, is_seal, seal};
-use sakia_remote::store::label::{LABEL_LENGTH, judge};
-use sakia_remote::store::pages::Pages;
-use sakia_remote::store::{CreateOnly, ListedObject, More, Put};
-use sakia_remote::stream_checkpoint::{Checkpoint, LogState, LogStates, decode};
+use sakia_remote::request::{CreateOnly, ListedObject, More, Put};
+use sakia_remote::wal::epoch_scan::{Continued, RunSearch, Sought};
+use sakia_remote::wal::scan::Older;
+use sakia_remote::wal::seal::{SEAL_LENGTH, is_seal, seal};
+use sakia_remote::wal::stream_checkpoint::{Checkpoint, LogState, LogStates, decode};
 use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::label::{LABEL_LENGTH, judge};
+use sakia_store::pages::Pages;
 use tracing::{info, warn};
 
 use super::reader::{
@@ -547,11 +547,11 @@ mod tests {
     use sakia_io::sim::World;
     use sakia_protocol::batch::Compression;
     use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionIndex};
-    use sakia_remote::continuation::PlacedSlice;
     use sakia_remote::key::GAPLESS;
-    use sakia_remote::object::SliceHeader;
-    use sakia_remote::store::SimulatedBucket;
-    use sakia_remote::stream_checkpoint::encode;
+    use sakia_remote::wal::object::SliceHeader;
+    use sakia_remote::wal::scan::PlacedSlice;
+    use sakia_remote::wal::stream_checkpoint::encode;
+    use sakia_store::SimulatedBucket;
 
     use super::*;
     use crate::remote_wal::recovery::test_support::connect;

@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use sakia_io::{Class, Moment, Reply, now, sleep, spawn};
 use sakia_protocol::ids::{BrokerId, PartitionKey};
-use sakia_remote::continuation::{Older, PlacedSlice, Search};
 use sakia_remote::key::{KeySpace, ObjectPlace, StreamId};
-use sakia_remote::store::ListedObject;
-use sakia_remote::store::pages::Pages;
+use sakia_remote::request::ListedObject;
+use sakia_remote::wal::scan::{Older, PlacedSlice, Search};
 use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::pages::Pages;
 use tracing::{info, warn};
 
 use super::reader::{
@@ -279,8 +279,9 @@ mod tests {
     use sakia_io::oneshot;
     use sakia_io::sim::World;
     use sakia_protocol::ids::{BrokerEpoch, Offset, PartitionIndex, Uuid};
-    use sakia_remote::store::simulated::Reach;
-    use sakia_remote::store::{SimulatedBucket, Verb};
+    use sakia_remote::cost::Verb;
+    use sakia_store::SimulatedBucket;
+    use sakia_store::simulated::Reach;
 
     use super::*;
     use crate::remote_wal::recovery::reader::ATTEMPT_TIMEOUT;

@@ -9,8 +9,8 @@ use sakia_io::sim::World;
 use sakia_io::{Signal, timeout};
 use sakia_metrics::Registry;
 use sakia_protocol::ids::{BrokerId, Offset, PartitionIndex};
-use sakia_remote::store::SimulatedBucket;
-use sakia_remote::tier::{Part, TierSegment};
+use sakia_remote::tiered::{Part, TierSegment};
+use sakia_store::SimulatedBucket;
 
 use super::*;
 use crate::partition::metrics::ReplicaMetrics;

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::now;
-use sakia_remote::ObjectStore;
 use sakia_remote::key::ObjectKey;
-use sakia_remote::store::s3::S3Credentials;
-use sakia_remote::store::{CreateOnly, Put, StoreError};
+use sakia_remote::request::{CreateOnly, Put, StoreError};
 use sakia_remote::url::StorageUrl;
+use sakia_store::ObjectStore;
+use sakia_store::s3::S3Credentials;
 
 use super::layout::{ACCESS_KEY, SECRET_KEY};
 use crate::failure::Failure;

@@ -18,10 +18,11 @@ use clap::Args;
 use sakia_engine::tiered_storage::{PREFETCH_PARTS, TierIndex, Tiered, patiently};
 use sakia_io::{Class, Task, spawn, wall_clock_ms};
 use sakia_protocol::ids::{PartitionKey, Uuid};
-use sakia_remote::store::ListedObject;
-use sakia_remote::store::pages::{Pages, list_all};
-use sakia_remote::tier::{Contents, Part, TierSpace};
-use sakia_remote::{ObjectKey, ObjectStore, StoreError};
+use sakia_remote::request::ListedObject;
+use sakia_remote::tiered::{Contents, Part, TierSpace};
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::ObjectStore;
+use sakia_store::pages::{Pages, list_all};
 
 use super::{Cluster, Tier, name_of, since_1970};
 use crate::failure::Failure;
@@ -338,8 +339,8 @@ mod tests {
     use sakia_io::sim::World;
     use sakia_protocol::ids::{BrokerId, Offset, PartitionIndex};
     use sakia_protocol::messages::metadata::{MetadataResponse, MetadataResponsePartition, MetadataResponseTopic};
-    use sakia_remote::store::SimulatedBucket;
-    use sakia_remote::tier::{Copied, SegmentChange, SegmentState, TierEvent, TierSegment};
+    use sakia_remote::tiered::{Copied, SegmentChange, SegmentState, TierEvent, TierSegment};
+    use sakia_store::SimulatedBucket;
 
     use super::*;
 

@@ -22,11 +22,12 @@ use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerId, Offset, PartitionKey, Uuid};
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use sakia_protocol::messages::metadata::MetadataResponse;
+use sakia_remote::StoreError;
 use sakia_remote::limits::DELETE_KEYS_MAX;
-use sakia_remote::store::pages::delete_all;
-use sakia_remote::tier::event::{Subject, encode, place_of, produce_request};
-use sakia_remote::tier::{SegmentChange, SegmentState, TIER_METADATA_TOPIC, TierEvent};
-use sakia_remote::{ObjectStore, StoreError};
+use sakia_remote::tiered::event::{Subject, encode, place_of, produce_request};
+use sakia_remote::tiered::{SegmentChange, SegmentState, TIER_METADATA_TOPIC, TierEvent};
+use sakia_store::ObjectStore;
+use sakia_store::pages::delete_all;
 use serde_json::json;
 
 use super::look::{Difference, LEFT_FOR, StoreArguments, What, look_at_store, still};
@@ -305,7 +306,7 @@ mod tests {
     use sakia_engine::tiered_storage::TierIndex;
     use sakia_protocol::ids::PartitionIndex;
     use sakia_remote::ObjectKey;
-    use sakia_remote::tier::{Copied, TierSegment};
+    use sakia_remote::tiered::{Copied, TierSegment};
 
     use super::*;
 

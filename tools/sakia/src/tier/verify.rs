@@ -13,7 +13,7 @@ use sakia_protocol::messages::metadata::MetadataResponse;
 use sakia_protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
-use sakia_remote::tier::TierSegment;
+use sakia_remote::tiered::TierSegment;
 use serde_json::json;
 
 use super::look::{StoreArguments, look_at_store, still};
@@ -160,7 +160,7 @@ mod tests {
 
     use sakia_engine::tiered_storage::TierIndex;
     use sakia_protocol::ids::{BrokerId, PartitionIndex, PartitionKey, Uuid};
-    use sakia_remote::tier::{Copied, SegmentChange, SegmentState, TierEvent};
+    use sakia_remote::tiered::{Copied, SegmentChange, SegmentState, TierEvent};
 
     use super::*;
 

@@ -1,0 +1,336 @@
+//! Request and byte counters of an object store client.
+//!
+//! The counters mirror the store's own accounting. Every attempt is counted by method and status class, and byte counts
+//! include object bodies only. An attempt that gets no response is counted separately, because the store may or may not
+//! have received it.
+//!
+//! Each attempt is attributed to exactly one [`Purpose`], so the sum over all purposes is the total.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::request::StoreError;
+
+/// The reason for a request, used to attribute costs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Purpose {
+    /// Uploading WAL objects, and reading them back after a PUT response was lost.
+    Wal,
+    /// Downloading WAL objects as a follower.
+    Follower,
+    /// Scanning the remote WAL for records that a new leader is missing.
+    Search,
+    /// Checking the capabilities of the bucket at startup.
+    Probe,
+    /// Listing and deleting expired WAL objects.
+    Sweep,
+    /// Keeping a connection open for the next upload.
+    Warm,
+    /// Uploading, listing and deleting segments in tiered storage.
+    Tier,
+    /// Reading segments from tiered storage.
+    TierRead,
+}
+
+impl Purpose {
+    /// All purposes, in declaration order.
+    pub const ALL: [Self; 8] =
+        [Self::Wal, Self::Follower, Self::Search, Self::Probe, Self::Sweep, Self::Warm, Self::Tier, Self::TierRead];
+
+    /// Returns the metric label value.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Wal => "wal",
+            Self::Follower => "follower",
+            Self::Search => "search",
+            Self::Probe => "probe",
+            Self::Sweep => "sweep",
+            Self::Warm => "warm",
+            Self::Tier => "tier",
+            Self::TierRead => "tier_read",
+        }
+    }
+
+    const fn index(self) -> usize {
+        match self {
+            Self::Wal => 0,
+            Self::Follower => 1,
+            Self::Search => 2,
+            Self::Probe => 3,
+            Self::Sweep => 4,
+            Self::Warm => 5,
+            Self::Tier => 6,
+            Self::TierRead => 7,
+        }
+    }
+}
+
+/// The type of a request, which determines its price.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Verb {
+    /// Writes an object.
+    Put,
+    /// Reads an object or a range of it.
+    Get,
+    /// Reads the metadata of an object.
+    Head,
+    /// Deletes one or more objects.
+    Delete,
+    /// Lists keys.
+    List,
+}
+
+impl Verb {
+    /// All request types, in declaration order.
+    pub const ALL: [Self; 5] = [Self::Put, Self::Get, Self::Head, Self::Delete, Self::List];
+
+    /// Returns the label value used in metrics and request ledgers.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Get => "get",
+            Self::Head => "head",
+            Self::Delete => "delete",
+            Self::List => "list",
+        }
+    }
+
+    const fn index(self) -> usize {
+        match self {
+            Self::Put => 0,
+            Self::Get => 1,
+            Self::Head => 2,
+            Self::Delete => 3,
+            Self::List => 4,
+        }
+    }
+}
+
+/// The class of an HTTP response status.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum StatusClass {
+    /// A 1xx or 2xx status.
+    Success,
+    /// A 3xx status.
+    Redirect,
+    /// A 4xx status.
+    ClientError,
+    /// A status of 500 or higher.
+    ServerError,
+    /// No response was received.
+    Unanswered,
+}
+
+impl StatusClass {
+    /// All status classes, in declaration order.
+    pub const ALL: [Self; 5] = [Self::Success, Self::Redirect, Self::ClientError, Self::ServerError, Self::Unanswered];
+
+    /// Returns the class of an HTTP status code.
+    #[must_use]
+    pub const fn of(status: u16) -> Self {
+        match status {
+            0..300 => Self::Success,
+            300..400 => Self::Redirect,
+            400..500 => Self::ClientError,
+            _ => Self::ServerError,
+        }
+    }
+
+    /// Derives an equivalent class from the result of a store that does not use HTTP.
+    #[must_use]
+    pub fn of_outcome<T>(outcome: &Result<T, StoreError>) -> Self {
+        match outcome {
+            Ok(_) | Err(StoreError::BadReply { .. }) => Self::Success,
+            Err(StoreError::Retry { .. } | StoreError::Unknown { .. }) => Self::ServerError,
+            Err(_) => Self::ClientError,
+        }
+    }
+
+    /// Returns the label value used in metrics and request ledgers.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Success => "2xx",
+            Self::Redirect => "3xx",
+            Self::ClientError => "4xx",
+            Self::ServerError => "5xx",
+            Self::Unanswered => "unanswered",
+        }
+    }
+
+    const fn index(self) -> usize {
+        match self {
+            Self::Success => 0,
+            Self::Redirect => 1,
+            Self::ClientError => 2,
+            Self::ServerError => 3,
+            Self::Unanswered => 4,
+        }
+    }
+}
+
+/// A handle to the live counters of a store client. Clones share the counters, and each handle records under one
+/// [`Purpose`].
+#[derive(Clone)]
+pub struct StoreCounters {
+    cells: Arc<[Cells; 8]>,
+    purpose: Purpose,
+}
+
+#[derive(Default)]
+struct Cells {
+    attempts: [[AtomicU64; 5]; 5],
+    sent_bytes: AtomicU64,
+    received_bytes: AtomicU64,
+}
+
+impl Default for StoreCounters {
+    /// Creates counters that record under [`Purpose::Wal`].
+    fn default() -> Self {
+        Self { cells: Arc::default(), purpose: Purpose::Wal }
+    }
+}
+
+impl StoreCounters {
+    /// Returns a handle to the same counters that records under `purpose`.
+    #[must_use]
+    pub fn counting(&self, purpose: Purpose) -> Self {
+        Self { cells: Arc::clone(&self.cells), purpose }
+    }
+
+    /// Records one attempt and the class of its response.
+    pub fn attempt(&self, verb: Verb, class: StatusClass) {
+        self.own().attempts[verb.index()][class.index()].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records uploaded object bytes.
+    pub fn sent(&self, bytes: u64) {
+        self.own().sent_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Records downloaded object bytes.
+    pub fn received(&self, bytes: u64) {
+        self.own().received_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    fn own(&self) -> &Cells {
+        &self.cells[self.purpose.index()]
+    }
+
+    /// Returns a snapshot of the counters, summed over all purposes.
+    #[must_use]
+    pub fn counts(&self) -> StoreCounts {
+        Purpose::ALL.into_iter().fold(StoreCounts::default(), |sum, purpose| sum.and(&self.counts_for(purpose)))
+    }
+
+    /// Returns a snapshot of the counters for one purpose.
+    #[must_use]
+    pub fn counts_for(&self, purpose: Purpose) -> StoreCounts {
+        let cells = &self.cells[purpose.index()];
+        StoreCounts {
+            attempts: cells.attempts.each_ref().map(|row| row.each_ref().map(|cell| cell.load(Ordering::Relaxed))),
+            sent_bytes: cells.sent_bytes.load(Ordering::Relaxed),
+            received_bytes: cells.received_bytes.load(Ordering::Relaxed),
+        }
+    }
+}
+
+impl fmt::Debug for StoreCounters {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.counts().fmt(f)
+    }
+}
+
+/// A snapshot of [`StoreMetrics`].
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct StoreCounts {
+    attempts: [[u64; 5]; 5],
+    /// The number of object bytes uploaded.
+    pub sent_bytes: u64,
+    /// The number of object bytes downloaded.
+    pub received_bytes: u64,
+}
+
+impl StoreCounts {
+    /// Returns the number of attempts of one request type that ended with the given status class.
+    #[must_use]
+    pub fn of(&self, verb: Verb, class: StatusClass) -> u64 {
+        self.attempts[verb.index()][class.index()]
+    }
+
+    /// Returns the number of attempts of one request type, regardless of their outcome.
+    #[must_use]
+    pub fn attempts(&self, verb: Verb) -> u64 {
+        self.attempts[verb.index()].iter().sum()
+    }
+
+    /// Returns the number of attempts of one request type that received a response.
+    #[must_use]
+    pub fn answered(&self, verb: Verb) -> u64 {
+        self.attempts(verb) - self.of(verb, StatusClass::Unanswered)
+    }
+
+    /// Returns the sum of two snapshots.
+    #[must_use]
+    pub fn and(&self, other: &Self) -> Self {
+        let mut sum = *self;
+        for (row, more) in sum.attempts.iter_mut().zip(&other.attempts) {
+            for (count, more) in row.iter_mut().zip(more) {
+                *count += more;
+            }
+        }
+        sum.sent_bytes += other.sent_bytes;
+        sum.received_bytes += other.received_bytes;
+        sum
+    }
+
+    /// Returns the increase since the snapshot `earlier`.
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Self {
+        let mut difference = *self;
+        for (row, before) in difference.attempts.iter_mut().zip(&earlier.attempts) {
+            for (count, before) in row.iter_mut().zip(before) {
+                *count -= before;
+            }
+        }
+        difference.sent_bytes -= earlier.sent_bytes;
+        difference.received_bytes -= earlier.received_bytes;
+        difference
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clones_share_counters_and_responses_exclude_timeouts() {
+        let counters = StoreCounters::default();
+        counters.clone().attempt(Verb::Put, StatusClass::of(200));
+        counters.attempt(Verb::Put, StatusClass::of(503));
+        counters.attempt(Verb::Put, StatusClass::Unanswered);
+        counters.sent(10);
+        let counts = counters.counts();
+        assert_eq!((counts.attempts(Verb::Put), counts.answered(Verb::Put)), (3, 2));
+        assert_eq!(counts.of(Verb::Put, StatusClass::ServerError), 1);
+        assert_eq!(counts.attempts(Verb::Get), 0);
+        counters.sent(5);
+        assert_eq!(counters.counts().since(&counts).sent_bytes, 5);
+    }
+    #[test]
+    fn attempts_are_attributed_to_one_purpose_and_sum_to_total() {
+        let wal = StoreCounters::default();
+        let follower = wal.counting(Purpose::Follower);
+        wal.attempt(Verb::Put, StatusClass::Success);
+        wal.attempt(Verb::Get, StatusClass::Success);
+        follower.clone().attempt(Verb::Get, StatusClass::Success);
+        follower.received(7);
+        let of = |purpose| wal.counts_for(purpose);
+        assert_eq!((of(Purpose::Wal).attempts(Verb::Get), of(Purpose::Follower).attempts(Verb::Get)), (1, 1));
+        assert_eq!((of(Purpose::Wal).received_bytes, of(Purpose::Follower).received_bytes), (0, 7));
+        assert_eq!((follower.counts().attempts(Verb::Get), follower.counts().attempts(Verb::Put)), (2, 1));
+    }
+}

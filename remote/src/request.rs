@@ -1,0 +1,122 @@
+//! The requests, listings and errors of an object store, shared by the planning code here and the clients in
+//! `sakia-store`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::key::ObjectKey;
+
+/// Indicates whether a PUT is conditional on the key not existing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CreateOnly {
+    /// Fail with [`StoreError::AlreadyExists`] if the key exists.
+    Yes,
+    /// Overwrite any existing object.
+    No,
+}
+
+/// A request to write one object.
+#[derive(Clone, Debug)]
+pub struct Put {
+    /// The key of the object.
+    pub key: ObjectKey,
+    /// The object's bytes as a sequence of buffers, which are sent without being concatenated.
+    pub parts: Vec<Bytes>,
+    /// Whether the request must fail if the key exists.
+    pub create_only: CreateOnly,
+}
+
+impl Put {
+    /// Returns the total length of the object in bytes.
+    #[must_use]
+    pub fn length(&self) -> u64 {
+        self.parts.iter().map(|part| u64::try_from(part.len()).expect("usize fits u64")).sum()
+    }
+}
+
+/// One entry of a listing.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ListedObject {
+    /// The key of the object.
+    pub key: ObjectKey,
+    /// The length of the object in bytes.
+    pub length: u64,
+    /// The last modification time according to the bucket's clock, in milliseconds since the Unix epoch.
+    pub modified_ms: i64,
+}
+
+/// One page of a listing, sorted by key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Listing {
+    /// The objects on this page, at most 1,000.
+    pub objects: Vec<ListedObject>,
+    /// Whether more pages follow.
+    pub more: More,
+}
+
+/// Indicates whether a listing has more pages.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum More {
+    /// Request the next page by passing the last key as `after`.
+    Yes,
+    /// This is the last page.
+    No,
+}
+
+/// The failure of one attempt, classified by how the caller should react.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StoreError {
+    /// A transient failure that changed nothing, such as a 503, a 429 or expired credentials. Retry with backoff.
+    #[error("transient failure: {why}")]
+    Retry {
+        /// The response status or the underlying error.
+        why: String,
+    },
+    /// No conclusive response arrived, so a PUT may or may not have taken effect. Retry with the same bytes.
+    #[error("outcome unknown: {why}")]
+    Unknown {
+        /// The response status or the underlying error.
+        why: String,
+        /// Whether the attempt timed out.
+        is_late: bool,
+    },
+    /// Another create-only PUT of the same key is in progress (409). Retry.
+    #[error("a concurrent write to the same key is in progress")]
+    Conflict,
+    /// A create-only PUT found that the key exists (412). Read the object to find out who wrote it.
+    #[error("object already exists")]
+    Exists,
+    /// The object does not exist (404).
+    #[error("no such object")]
+    Missing,
+    /// The requested range extends beyond the end of the object.
+    #[error("requested range ends at {asked}, but the object length is {length:?}")]
+    OutOfRange {
+        /// The exclusive end of the requested range.
+        asked: u64,
+        /// The length of the object, if the store reported it.
+        length: Option<u64>,
+    },
+    /// The response has the wrong length, range or status for the request. Retry once.
+    #[error("invalid response: {why}")]
+    BadReply {
+        /// A description of the mismatch.
+        why: String,
+    },
+    /// The store rejected the request because of permissions or configuration (400, 403, 501). Report it and retry only
+    /// slowly.
+    #[error("request rejected: {why}")]
+    Refused {
+        /// The status and error code from the store.
+        why: String,
+    },
+}
+
+impl StoreError {
+    /// Returns the error for an attempt that did not complete within `limit`.
+    #[must_use]
+    pub fn late(limit: Duration) -> Self {
+        Self::Unknown { why: format!("request timed out after {limit:?}"), is_late: true }
+    }
+}

@@ -1,0 +1,256 @@
+//! The manifest of a remote log segment: its parts, and the state that a follower needs to resume the log after it.
+//!
+//! ```text
+//!  0  magic      8 bytes  "SAKIATIR"
+//!  8  version    u16 = 2
+//! 10  first offset i64
+//! 18  parts      u32, each: next offset i64 · length u32 · CRC-32C u32 · largest timestamp (ms) i64
+//!     epochs     u32, each: leader epoch i32 · first offset i64     all epochs of the log up to the segment's end
+//!     producers  u32 · producer state snapshot at the segment's end, in Kafka's format
+//!     aborted    u32, each: producer id i64 · first offset in this segment i64 · offset of the abort marker i64
+//!     crc32c     u32 over all preceding bytes
+//! ```
+//! Integers are big-endian. Version 1 has no list of aborted transactions. The parts are contiguous and contain whole
+//! batches.
+//!
+//! The list includes every aborted transaction with records in this segment, even if its marker is in a later one, so a
+//! reader needs no other segment to filter them.
+
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use sakia_protocol::codec::Reader;
+use sakia_protocol::ids::{LeaderEpoch, Offset, ProducerId};
+
+use crate::wal::stream_checkpoint::rise;
+
+const MAGIC: &[u8; 8] = b"SAKIATIR";
+const VERSION: u16 = 2;
+const WITHOUT_ABORTED: u16 = 1;
+const CRC_LENGTH: usize = 4;
+
+/// One part of a remote segment, stored as an object of whole batches.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Part {
+    /// The offset after the part's last record.
+    pub next: Offset,
+    /// The length of the part in bytes.
+    pub length: u32,
+    /// The CRC-32C of the part.
+    pub crc32c: u32,
+    /// The largest record timestamp in milliseconds, or -1 if there is none.
+    pub max_timestamp_ms: i64,
+}
+
+/// An aborted transaction that has records in a segment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Aborted {
+    /// The producer that wrote the transaction.
+    pub producer_id: ProducerId,
+    /// The first offset of the transaction within this segment.
+    pub first: Offset,
+    /// The offset of the abort marker, which may be in a later segment.
+    pub marker: Offset,
+}
+
+/// The decoded manifest of a remote segment.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Contents {
+    /// The offset of the segment's first record.
+    pub base: Offset,
+    /// The parts in offset order. The list is never empty.
+    pub parts: Vec<Part>,
+    /// All leader epochs of the log up to the end of the segment with their start offsets, oldest first.
+    pub epochs: Vec<(LeaderEpoch, Offset)>,
+    /// The producer state snapshot at the end of the segment, in the format of Kafka's `<offset>.snapshot` files.
+    pub producers: Bytes,
+    /// The aborted transactions, ordered by marker offset.
+    pub aborted: Vec<Aborted>,
+}
+
+impl Part {
+    /// Returns whether `bytes` matches the checksum of this part.
+    #[must_use]
+    pub fn holds(&self, bytes: &[u8]) -> bool {
+        crc32c::crc32c(bytes) == self.crc32c
+    }
+}
+
+impl Contents {
+    /// Returns the index of the part that contains the first record at or after `offset`, or `None` if the segment ends
+    /// before it.
+    #[must_use]
+    pub fn part_at(&self, offset: Offset) -> Option<usize> {
+        let found = self.parts.partition_point(|part| part.next <= offset);
+        (found < self.parts.len()).then_some(found)
+    }
+
+    /// Returns the index of the first part with a record at or after `timestamp_ms`.
+    #[must_use]
+    pub fn part_since(&self, timestamp_ms: i64) -> Option<usize> {
+        self.parts.iter().position(|part| part.max_timestamp_ms >= timestamp_ms)
+    }
+
+    /// Returns the aborted transactions that overlap `offsets`.
+    pub fn aborted_in(&self, offsets: Range<Offset>) -> impl Iterator<Item = Aborted> {
+        self.aborted.iter().copied().filter(move |one| one.first < offsets.end && one.marker >= offsets.start)
+    }
+
+    /// Encodes the manifest in the current format version.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let count = |len: usize| u32::try_from(len).expect("a segment is below 2 GiB");
+        let mut out = BytesMut::new();
+        out.extend_from_slice(MAGIC);
+        out.put_u16(VERSION);
+        out.put_i64(self.base.get());
+        out.put_u32(count(self.parts.len()));
+        for part in &self.parts {
+            out.put_i64(part.next.get());
+            out.put_u32(part.length);
+            out.put_u32(part.crc32c);
+            out.put_i64(part.max_timestamp_ms);
+        }
+        out.put_u32(count(self.epochs.len()));
+        for (epoch, start) in &self.epochs {
+            out.put_i32(epoch.get());
+            out.put_i64(start.get());
+        }
+        out.put_u32(count(self.producers.len()));
+        out.extend_from_slice(&self.producers);
+        out.put_u32(count(self.aborted.len()));
+        for Aborted { producer_id, first, marker } in &self.aborted {
+            out.put_i64(producer_id.get());
+            out.put_i64(first.get());
+            out.put_i64(marker.get());
+        }
+        let crc = crc32c::crc32c(&out);
+        out.put_u32(crc);
+        out.freeze()
+    }
+
+    /// Decodes a manifest. Returns `None` if it is corrupt, is inconsistent or has an unknown version.
+    #[must_use]
+    pub fn decode(bytes: &Bytes) -> Option<Self> {
+        let body = bytes.len().checked_sub(CRC_LENGTH)?;
+        let crc = u32::from_be_bytes(*bytes[body..].first_chunk()?);
+        if crc32c::crc32c(&bytes[..body]) != crc {
+            return None;
+        }
+        let body = bytes.slice(..body);
+        let mut r = Reader::new(&body);
+        if r.take(MAGIC.len()).ok()? != MAGIC {
+            return None;
+        }
+        let version = r.u16().ok().filter(|version| [WITHOUT_ABORTED, VERSION].contains(version))?;
+        let base = Offset::from_wire(r.i64().ok()?)?;
+        let mut parts = Vec::new();
+        for _ in 0..r.u32().ok()? {
+            parts.push(Part {
+                next: Offset::from_wire(r.i64().ok()?)?,
+                length: r.u32().ok()?,
+                crc32c: r.u32().ok()?,
+                max_timestamp_ms: r.i64().ok()?,
+            });
+        }
+        let mut epochs = Vec::new();
+        for _ in 0..r.u32().ok()? {
+            epochs.push((LeaderEpoch::from_wire(r.i32().ok()?)?, Offset::from_wire(r.i64().ok()?)?));
+        }
+        let producers = usize::try_from(r.u32().ok()?).ok()?;
+        let producers = r.slice(producers).ok()?;
+        let mut aborted = Vec::new();
+        let count = if version == WITHOUT_ABORTED { 0 } else { r.u32().ok()? };
+        for _ in 0..count {
+            aborted.push(Aborted {
+                producer_id: ProducerId::from_wire(r.i64().ok()?)?,
+                first: Offset::from_wire(r.i64().ok()?)?,
+                marker: Offset::from_wire(r.i64().ok()?)?,
+            });
+        }
+        let mut rises = parts.iter().scan(base, |end, part| Some(std::mem::replace(end, part.next) < part.next));
+        let has_bytes = parts.iter().all(|part| part.length > 0);
+        let is_right = r.end().is_ok() && !parts.is_empty() && has_bytes && rises.all(|one| one) && rise(&epochs);
+        is_right.then_some(Self { base, parts, epochs, producers, aborted })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn aborted(producer_id: i64, first: i64, marker: i64) -> Aborted {
+        Aborted { producer_id: ProducerId::new(producer_id), first: Offset::new(first), marker: Offset::new(marker) }
+    }
+
+    fn contents() -> Contents {
+        let part = |next, max_timestamp_ms| Part { next: Offset::new(next), length: 9, crc32c: 5, max_timestamp_ms };
+        Contents {
+            base: Offset::new(10),
+            parts: vec![part(20, 1000), part(35, 900), part(40, 3000)],
+            epochs: vec![(LeaderEpoch::new(0), Offset::ZERO), (LeaderEpoch::new(4), Offset::new(12))],
+            producers: Bytes::from_static(b"snapshot"),
+            aborted: vec![aborted(1, 12, 18), aborted(2, 30, 55)],
+        }
+    }
+
+    #[test]
+    fn finds_part_by_offset_and_timestamp() {
+        let contents = contents();
+        let at = |offset| contents.part_at(Offset::new(offset));
+        assert_eq!([10, 19, 20, 34, 39, 40].map(at), [Some(0), Some(0), Some(1), Some(1), Some(2), None]);
+        assert_eq!([0, 1000, 1001, 3001].map(|time| contents.part_since(time)), [Some(0), Some(0), Some(2), None]);
+    }
+
+    #[test]
+    fn returns_aborted_transactions_that_overlap_the_range() {
+        let found = |from, end| -> Vec<i64> {
+            let contents = contents();
+            let found = contents.aborted_in(Offset::new(from)..Offset::new(end));
+            found.map(|one| one.producer_id.get()).collect()
+        };
+        assert_eq!([found(10, 12), found(10, 13), found(18, 30), found(19, 30)], [vec![], vec![1], vec![1], vec![]]);
+        assert_eq!([found(18, 31), found(35, 40)], [vec![1, 2], vec![2]]);
+    }
+
+    #[test]
+    fn manifest_matches_golden_bytes_and_version_1_is_decoded() {
+        let golden = |name: &str| {
+            let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(name);
+            Bytes::from(std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display())))
+        };
+        assert_eq!(contents().encode(), golden("tier-contents-2.bin"));
+        let before = Contents { aborted: Vec::new(), ..contents() };
+        assert_eq!(Contents::decode(&golden("tier-contents-1.bin")), Some(before));
+    }
+
+    #[test]
+    fn rejects_empty_part() {
+        let mut contents = contents();
+        contents.parts[1].length = 0;
+        assert_eq!(Contents::decode(&contents.encode()), None);
+    }
+
+    #[test]
+    fn rejects_leader_epochs_that_are_not_increasing() {
+        for (epoch, start) in [(0, 12), (4, 0)] {
+            let mut contents = contents();
+            contents.epochs[1] = (LeaderEpoch::new(epoch), Offset::new(start));
+            assert_eq!(Contents::decode(&contents.encode()), None);
+        }
+    }
+
+    #[test]
+    fn manifest_round_trips_and_corruption_is_detected() {
+        let bytes = contents().encode();
+        assert_eq!(Contents::decode(&bytes), Some(contents()));
+        for len in 0..bytes.len() {
+            assert_eq!(Contents::decode(&bytes.slice(..len)), None, "truncated to {len} bytes");
+        }
+        for bit in 0..bytes.len() * 8 {
+            let mut damaged = bytes.to_vec();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Contents::decode(&Bytes::from(damaged)), None, "bit {bit}");
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Validates a downloaded WAL object and extracts its slices.
+//!
+//! A follower issues one GET for each object that a fetch response references, selects slices with [`select_slices`],
+//! and decodes them with [`SelectedSlices::open`]. This module performs no I/O.
+//!
+//! Every returned slice comes from the referenced object, lies within the requested range, and matches the checksum,
+//! offsets and leader epoch in the manifest (R5, R9, R12). The shard that owns the partition checks that the slice is
+//! contiguous with its log.
+
+use bytes::Bytes;
+use sakia_protocol::batch::{Compression, crc};
+use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionKey};
+
+use crate::wal::batches;
+use crate::wal::compress::expand;
+use crate::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
+use crate::wal::reference::{ObjectReference, ReferencedObject};
+
+/// The record batches of a slice, validated against the manifest.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SliceBytes {
+    /// The manifest entry of the slice.
+    pub header: SliceHeader,
+    /// The record batches. They share the download buffer unless the slice was compressed.
+    pub bytes: Bytes,
+}
+
+/// The reason why a downloaded object is unusable.
+///
+/// The follower counts the error, retries once, and then falls back to direct replication (R12).
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum GetError {
+    /// The store returned a different number of bytes than requested.
+    #[error("received {got} bytes, expected {asked}")]
+    Length {
+        /// The number of bytes received.
+        got: usize,
+        /// The number of bytes requested.
+        asked: u32,
+    },
+    /// The object head is invalid.
+    #[error(transparent)]
+    Head(#[from] ObjectError),
+    /// The object is valid but does not match the reference.
+    #[error("object does not match its reference: {what} differs")]
+    Another {
+        /// The field that differs.
+        what: &'static str,
+    },
+    /// The stored bytes of a slice do not match their checksum.
+    #[error("slice {index} of {key} has checksum {found:#010x}, expected {expected:#010x}")]
+    SliceChecksum {
+        /// The index of the slice in the manifest.
+        index: usize,
+        /// The partition that the slice belongs to.
+        key: PartitionKey,
+        /// The checksum computed from the bytes.
+        found: u32,
+        /// The checksum in the manifest.
+        expected: u32,
+    },
+    /// A slice cannot be decompressed, or its decompressed length differs from the manifest.
+    #[error("failed to decompress slice {index} of {key}: {why}")]
+    Compressed {
+        /// The index of the slice in the manifest.
+        index: usize,
+        /// The partition that the slice belongs to.
+        key: PartitionKey,
+        /// The decompression error.
+        why: String,
+    },
+    /// The batches in a slice do not match the offsets or the leader epoch in the manifest.
+    #[error("slice {index} of {key} {what}")]
+    Batches {
+        /// The index of the slice in the manifest.
+        index: usize,
+        /// The partition that the slice belongs to.
+        key: PartitionKey,
+        /// A description of the mismatch.
+        what: &'static str,
+    },
+}
+
+/// Slices selected from a downloaded object whose contents have not been validated yet.
+#[derive(Debug)]
+pub struct FoundSlices {
+    bytes: Bytes,
+    /// The manifest index and entry of each selected slice.
+    slices: Vec<(usize, SliceHeader)>,
+}
+
+impl FoundSlices {
+    /// Returns the number of bytes that [`Self::open`] allocates for decompression. If it is not zero, opening is
+    /// CPU-intensive.
+    #[must_use]
+    pub fn expanded_bytes(&self) -> u64 {
+        let compressed = self.slices.iter().filter(|(_, slice)| slice.codec != Compression::None);
+        compressed.map(|(_, slice)| u64::from(slice.raw_length)).sum()
+    }
+
+    /// Validates the slices and decompresses them if necessary. Uncompressed slices share the download buffer.
+    ///
+    /// # Errors
+    /// The error of [`check_slice`] for the first invalid slice.
+    pub fn open(self) -> Result<Vec<SliceBytes>, GetError> {
+        self.slices.into_iter().map(|(index, header)| cut(index, header, &self.bytes)).collect()
+    }
+}
+
+/// Validates the bytes `0..get_end` of an object and returns every slice that lies entirely within them and is not
+/// excluded.
+///
+/// # Errors
+/// Any error of [`select_slices`] or [`SelectedSlices::open`].
+pub fn open_object(object: &ReferencedObject, bytes: &Bytes) -> Result<Vec<SliceBytes>, GetError> {
+    find(object, bytes, |_| true)?.open()
+}
+
+/// Selects the slices of a downloaded object that a follower needs, without validating their contents.
+///
+/// `wanted` returns the follower's position in a partition, or `None` to skip the partition. Excluded slices and slices
+/// that end after `get_end` are never selected.
+///
+/// # Errors
+/// [`GetError::Length`] if `bytes` is not exactly the requested range, [`GetError::Head`] if the head is invalid, and
+/// [`GetError::ReferenceMismatch`] if the object is not the referenced one.
+pub fn find_wanted(
+    object: &ReferencedObject,
+    bytes: &Bytes,
+    wanted: impl Fn(&PartitionKey) -> Option<Wanted>,
+) -> Result<FoundSlices, GetError> {
+    find(object, bytes, |slice| wanted(&slice.key).is_some_and(|wanted| wanted.wants(slice)))
+}
+
+fn find(
+    object: &ReferencedObject,
+    bytes: &Bytes,
+    wants: impl Fn(&SliceHeader) -> bool,
+) -> Result<FoundSlices, GetError> {
+    if u32::try_from(bytes.len()) != Ok(object.get_end) {
+        return Err(GetError::Length { got: bytes.len(), asked: object.get_end });
+    }
+    let head = read_head(bytes)?;
+    check_identity(&object.object, &head)?;
+    let mut slices = Vec::new();
+    for (index, header) in head.slices().enumerate() {
+        if header.end > u64::from(object.get_end) {
+            break;
+        }
+        let excluded = u32::try_from(index).is_ok_and(|number| object.excluded.binary_search(&number).is_ok());
+        if excluded || !wants(&header) {
+            continue;
+        }
+        slices.push((index, header));
+    }
+    Ok(FoundSlices { bytes: bytes.clone(), slices })
+}
+
+fn check_identity(reference: &ObjectReference, head: &HeadView<'_>) -> Result<(), GetError> {
+    let prelude = head.prelude();
+    let facts = [
+        (prelude.manifest_crc32c == reference.manifest_crc32c, "manifest checksum"),
+        (prelude.manifest_length == reference.manifest_length, "manifest length"),
+        (prelude.object_length == u64::from(reference.object_length), "object length"),
+        (head.stream() == reference.stream(), "stream"),
+        (head.sequence() == reference.sequence, "sequence"),
+    ];
+    facts.iter().find(|(equal, _)| !equal).map_or(Ok(()), |(_, what)| Err(GetError::Another { what }))
+}
+
+fn cut(index: usize, header: SliceHeader, bytes: &Bytes) -> Result<SliceBytes, GetError> {
+    let start = usize::try_from(header.start).expect("the slice lies within the downloaded bytes");
+    let end = usize::try_from(header.end).expect("the slice lies within the downloaded bytes");
+    check_slice(index, header, bytes.slice(start..end))
+}
+
+/// Validates the stored bytes of the slice at `index` against its manifest entry. The bytes are copied only if they are
+/// compressed.
+///
+/// # Errors
+/// [`GetError::SliceChecksum`], [`GetError::Decompression`] or [`GetError::Batches`], depending on which check fails.
+pub fn check_slice(index: usize, header: SliceHeader, part: Bytes) -> Result<SliceBytes, GetError> {
+    let found = crc::crc32c(&part);
+    if found != header.crc32c {
+        return Err(GetError::SliceChecksum { index, key: header.key, found, expected: header.crc32c });
+    }
+    let part = expand(&header, part).map_err(|why| GetError::Compressed { index, key: header.key, why })?;
+    batches::check(&part, header.base, header.next, header.leader_epoch).map_err(|what| GetError::Batches {
+        index,
+        key: header.key,
+        what,
+    })?;
+    Ok(SliceBytes { header, bytes: part })
+}
+
+/// A follower's position in one partition, which determines the slices that it can append.
+#[derive(Clone, Copy, Debug)]
+pub struct Wanted {
+    /// The follower's log end offset.
+    pub from: Offset,
+    /// The current leader epoch. Slices of earlier epochs are accepted too, because the leader references only slices
+    /// that are part of its own log.
+    pub epoch: LeaderEpoch,
+}
+
+impl Wanted {
+    fn wants(self, slice: &SliceHeader) -> bool {
+        slice.next > self.from && slice.leader_epoch <= self.epoch
+    }
+}
+
+#[cfg(test)]
+mod tests;

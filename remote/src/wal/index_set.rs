@@ -1,0 +1,152 @@
+//! A compact set of partition indexes within a replica fetch session.
+//!
+//! Leader and follower refer to the partitions of a session by index. The partitions that changed are usually few or
+//! adjacent, so the set is run-length encoded:
+//! ```text
+//! run count uvarint, each { indexes skipped·2 + (1 if length > 1) uvarint · if length > 1: length − 2 uvarint }
+//! ```
+//! The memory used by a decoded set is proportional to its encoded size, not to the number of indexes in it.
+
+use std::ops::Range;
+
+use bytes::BytesMut;
+
+use crate::limits::ROWS_MAX;
+use crate::wal::wire::{Cursor, WalTagError, put_count, put_uvarint};
+
+/// A run-length encoded set of session partition indexes.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Rows {
+    /// Ascending runs, separated by at least one index.
+    runs: Vec<Range<u32>>,
+}
+
+impl Rows {
+    /// Appends an index.
+    ///
+    /// # Panics
+    /// If the index is out of range or not greater than all indexes in the set.
+    pub fn push(&mut self, row: u32) {
+        assert!(row < ROWS_MAX, "session partition index is out of range");
+        match self.runs.last_mut() {
+            Some(run) if run.end == row => run.end += 1,
+            last => {
+                assert!(last.is_none_or(|run| run.end < row), "session partition indexes must be ascending");
+                self.runs.push(row..row + 1);
+            }
+        }
+    }
+
+    /// Iterates over the indexes in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
+        self.runs.iter().cloned().flatten()
+    }
+
+    /// Returns the number of indexes in the set.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.runs.iter().map(ExactSizeIterator::len).sum()
+    }
+
+    /// Returns whether the set contains no index.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
+    pub(crate) fn encode(&self, out: &mut BytesMut) {
+        put_count(out, self.runs.len());
+        let mut end = 0;
+        for run in &self.runs {
+            let skipped = u64::from(run.start - end) * 2;
+            match run.end - run.start {
+                1 => put_uvarint(out, skipped),
+                len => {
+                    put_uvarint(out, skipped + 1);
+                    put_uvarint(out, u64::from(len - 2));
+                }
+            }
+            end = run.end;
+        }
+    }
+
+    pub(crate) fn decode(cursor: &mut Cursor<'_>, field: &'static str) -> Result<Self, WalTagError> {
+        let bound = usize::try_from(ROWS_MAX).expect("18 bits fit");
+        let count = cursor.count(field, 1, bound)?;
+        let mut runs: Vec<Range<u32>> = Vec::with_capacity(count);
+        for _ in 0..count {
+            let head = cursor.uvarint(field)?;
+            let len = if head % 2 == 0 { 1 } else { cursor.uvarint(field)?.saturating_add(2) };
+            let before = runs.last().map_or(0, |run| run.end);
+            let start = (head / 2).saturating_add(u64::from(before));
+            let end = start.saturating_add(len);
+            let touches = !runs.is_empty() && head < 2;
+            match (u32::try_from(start), u32::try_from(end)) {
+                (Ok(start), Ok(end)) if end <= ROWS_MAX && !touches => runs.push(start..end),
+                _ => return Err(WalTagError::Invalid { field }),
+            }
+        }
+        Ok(Self { runs })
+    }
+}
+
+impl FromIterator<u32> for Rows {
+    fn from_iter<T: IntoIterator<Item = u32>>(numbers: T) -> Self {
+        let mut rows = Self::default();
+        numbers.into_iter().for_each(|row| rows.push(row));
+        rows
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn encoded(rows: &Rows) -> Vec<u8> {
+        let mut out = BytesMut::new();
+        rows.encode(&mut out);
+        out.to_vec()
+    }
+
+    fn decoded(bytes: &[u8]) -> Result<Rows, WalTagError> {
+        let mut cursor = Cursor::new(bytes);
+        let rows = Rows::decode(&mut cursor, "rows")?;
+        cursor.finish()?;
+        Ok(rows)
+    }
+
+    #[test]
+    fn every_subset_of_ten_indexes_round_trips() {
+        for set in 0_u32..1 << 10 {
+            let rows: Rows = (0..10).filter(|row| set & (1 << row) != 0).collect();
+            assert_eq!(rows.len(), usize::try_from(set.count_ones()).unwrap());
+            assert!(rows.iter().all(|row| set & (1 << row) != 0));
+            assert_eq!(decoded(&encoded(&rows)), Ok(rows), "{set:b}");
+        }
+    }
+
+    #[test]
+    fn adjacent_indexes_encode_as_one_run_and_scattered_ones_as_one_byte_each() {
+        assert!(encoded(&(7..1007).collect()).len() <= 5);
+        assert_eq!(encoded(&(0..100).map(|row| row * 50).collect()).len(), 101);
+        assert_eq!(encoded(&Rows::default()), [0]);
+    }
+
+    #[test]
+    fn huge_run_is_rejected_or_decoded_without_expansion() {
+        let last = ROWS_MAX - 1;
+        let all = decoded(&encoded(&(0..=last).collect())).unwrap();
+        assert_eq!((all.runs.len(), all.iter().last()), (1, Some(last)));
+        let beyond = [1, 1, 0xff, 0xff, 0xff, 0xff, 0x7f];
+        assert_eq!(decoded(&beyond), Err(WalTagError::Invalid { field: "rows" }));
+        let widest = [&[1][..], &[0xff; 9], &[1], &[0xff; 9], &[1]].concat();
+        assert_eq!(decoded(&widest), Err(WalTagError::Invalid { field: "rows" }));
+        assert_eq!(decoded(&[0xff, 0xff, 0x03]), Err(WalTagError::Short { field: "rows" }));
+    }
+
+    #[test]
+    fn rejects_adjacent_runs() {
+        assert_eq!(decoded(&[2, 0, 0]), Err(WalTagError::Invalid { field: "rows" }));
+        assert_eq!(decoded(&[2, 0, 2]).unwrap().iter().collect::<Vec<_>>(), [0, 2]);
+    }
+}

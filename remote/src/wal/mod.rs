@@ -1,0 +1,27 @@
+//! WAL objects: their format, and the logic that packs, reads, scans and expires them (KIP-1176).
+//!
+//! On the write path, [`pack`] combines ranges of many partitions into a plan, [`compress`] optionally compresses its
+//! slices, and [`frozen`] turns it into an immutable object with the layout in [`object`]. A [`mod@reference`] to the
+//! object travels in the tagged fields of a replica fetch ([`fetch_tags`]), and the follower validates the downloaded
+//! bytes with [`get`].
+//!
+//! [`scan`] and [`epoch_scan`] find the records that a new leader is missing. [`seal`] and [`stream_checkpoint`] are the
+//! control objects of a sequenced WAL stream. [`gc`] plans deletions, and [`assembler`] rebuilds logs for clients that
+//! read the bucket directly.
+
+pub mod assembler;
+pub(crate) mod batches;
+pub mod compress;
+pub mod epoch_scan;
+pub mod fetch_tags;
+pub mod frozen;
+pub mod gc;
+pub mod get;
+pub mod index_set;
+pub mod object;
+pub mod pack;
+pub mod reference;
+pub mod scan;
+pub mod seal;
+pub mod stream_checkpoint;
+pub(crate) mod wire;

@@ -1,0 +1,319 @@
+//! Decides which record batches go into the next WAL object, and when.
+//!
+//! Shards enqueue [`ReadyRange`]s, and the [`Packer`] groups them into a [`FrozenPlan`]. It reads batch headers but
+//! never records, and performs no I/O.
+//!
+//! - An object is due when `upload_bytes` are queued or its window of length `interval` ends. Windows follow each other
+//!   as long as each one has data, so data waits for half a window on average. After an empty window, the next one
+//!   starts with its first byte, so an idle broker uploads nothing.
+//! - An object is frozen only when a PUT slot is free. Until then it keeps growing (R26).
+//! - While the PUT rate limit delays uploads ([`Packer::delay_until`]), the object grows until it is full or its oldest
+//!   range has waited for `delay_max`.
+//! - Ranges leave the queue in FIFO order, which preserves each partition's order and bounds the wait by the PUTs ahead
+//!   of a range.
+//! - A partition may not use more of the queue than remains free, so a busy partition cannot starve the others.
+//! - A range is never split, so neither is a batch. Adjacent ranges of one partition are merged into one slice.
+//! - Slices are ordered by follower set, then by topic ID and partition, which keeps the data for one follower
+//!   together.
+
+mod merge;
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_protocol::batch::{Compression, crc};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionKey};
+use sakia_protocol::planted::{Planted, is_planted};
+use smallvec::{SmallVec, smallvec};
+
+use crate::limits::{OBJECT_BYTES_MAX, OBJECT_SLICES_MAX, QUEUE_BYTES_MAX, UPLOAD_BYTES};
+use crate::wal::batches;
+
+/// The IDs of a partition's followers, in ascending order.
+pub type BrokerSet = SmallVec<[BrokerId; 2]>;
+
+/// Record batches of one partition and leader epoch that the owning shard has enqueued for upload.
+#[derive(Clone, Debug)]
+pub struct ReadyRange {
+    /// The partition that the batches belong to.
+    pub key: PartitionKey,
+    /// The leader epoch of every batch in the range.
+    pub leader_epoch: LeaderEpoch,
+    /// The generation of the partition on its shard, used to discard stale results (R7).
+    pub generation: u64,
+    /// The offset of the first record.
+    pub base: Offset,
+    /// The offset after the last record.
+    pub next: Offset,
+    /// The largest record timestamp, or -1 if unknown.
+    pub max_timestamp_ms: i64,
+    /// The CRC-32C of `bytes`.
+    pub crc32c: u32,
+    /// The log start offset of the partition.
+    pub log_start: Offset,
+    /// One or more whole record batches.
+    pub bytes: Bytes,
+    /// The codec that the topic configures for its WAL slices.
+    pub compression: Compression,
+    /// The followers that replicate the partition.
+    pub followers: BrokerSet,
+    /// The shard that owns the partition.
+    pub shard: usize,
+    /// The time at which the range was enqueued. [`Packer::offer`] sets it and ensures that it never decreases along
+    /// the queue.
+    pub offered_at: Duration,
+}
+
+/// Size and time limits of the [`Packer`].
+#[derive(Clone, Copy, Debug)]
+pub struct PackSettings {
+    /// The number of queued bytes at which an object is due.
+    pub upload_bytes: usize,
+    /// The length of a batching window.
+    pub interval: Duration,
+    /// The longest time for which the PUT rate limit may delay a range.
+    pub held_max: Duration,
+    /// The maximum record bytes per object. A single larger range becomes an object of its own.
+    pub object_bytes_max: usize,
+    /// The maximum number of queued bytes. An empty queue accepts a single larger range.
+    pub queue_bytes_max: usize,
+}
+
+impl Default for PackSettings {
+    fn default() -> Self {
+        Self {
+            upload_bytes: UPLOAD_BYTES,
+            interval: Duration::from_millis(10),
+            held_max: Duration::from_millis(250),
+            object_bytes_max: OBJECT_BYTES_MAX,
+            queue_bytes_max: QUEUE_BYTES_MAX,
+        }
+    }
+}
+
+/// The result of [`Packer::offer`].
+#[derive(Debug)]
+#[must_use = "a rejected range must be returned to its shard"]
+pub enum Offered {
+    /// The range was added to the queue.
+    Taken,
+    /// The queue has no space for the range. The caller returns it to its shard, and the followers use direct
+    /// replication.
+    Full(ReadyRange),
+}
+
+/// A slice of a planned object, before it has a position.
+#[derive(Clone, Debug)]
+pub struct PlannedSlice {
+    /// The partition that the slice belongs to.
+    pub key: PartitionKey,
+    /// The leader epoch of every batch in the slice.
+    pub leader_epoch: LeaderEpoch,
+    /// The generation of the partition on its shard, used to discard stale results (R7).
+    pub generation: u64,
+    /// The offset of the first record.
+    pub base: Offset,
+    /// The offset after the last record.
+    pub next: Offset,
+    /// The largest record timestamp, or -1 if unknown.
+    pub max_timestamp_ms: i64,
+    /// The CRC-32C of the concatenated `parts`.
+    pub crc32c: u32,
+    /// The log start offset of the partition.
+    pub log_start: Offset,
+    /// The shared buffers of the merged ranges in order, or a single buffer after compression.
+    pub parts: SmallVec<[Bytes; 1]>,
+    /// The total length of `parts`.
+    pub length: u64,
+    /// The codec that the topic configures for its WAL slices.
+    pub wanted: Compression,
+    /// The codec that has actually been applied to `parts`.
+    pub codec: Compression,
+    /// The length of the slice before compression.
+    pub raw_length: u64,
+    /// The followers that replicate the partition.
+    pub followers: BrokerSet,
+    /// The shard that owns the partition.
+    pub shard: usize,
+}
+
+impl PlannedSlice {
+    /// Replaces the slice's buffers with their compressed form.
+    pub(crate) fn store(&mut self, codec: Compression, bytes: Bytes) {
+        self.codec = codec;
+        self.crc32c = crc::crc32c(&bytes);
+        self.length = u64::try_from(bytes.len()).expect("usize fits u64");
+        self.parts = smallvec![bytes];
+    }
+}
+
+/// The contents of the next WAL object.
+#[derive(Debug)]
+pub struct FrozenPlan {
+    /// The slices in the order in which they will appear in the object. The list is never empty.
+    pub slices: Vec<PlannedSlice>,
+    /// The total record bytes of all slices, before compression.
+    pub bytes: u64,
+    /// The time at which the oldest range was enqueued.
+    pub oldest_at: Duration,
+}
+
+/// A broker's queue of ranges that are waiting to be packed into WAL objects.
+#[derive(Debug)]
+pub struct Packer {
+    settings: PackSettings,
+    queue: VecDeque<ReadyRange>,
+    queued_bytes: usize,
+    /// The number of queued bytes per partition.
+    waiting: BTreeMap<PartitionKey, usize>,
+    latest: Duration,
+    held_until: Duration,
+    /// The time at which the previous object was frozen.
+    frozen_at: Option<Duration>,
+}
+
+impl Packer {
+    /// Creates a packer with an empty queue.
+    ///
+    /// # Panics
+    /// Unless `0 < upload_bytes <= object_bytes_max <= queue_bytes_max`.
+    #[must_use]
+    pub fn new(settings: PackSettings) -> Self {
+        assert!(settings.upload_bytes > 0, "upload_bytes must be positive");
+        assert!(settings.upload_bytes <= settings.object_bytes_max, "upload_bytes must not exceed object_bytes_max");
+        assert!(
+            settings.object_bytes_max <= settings.queue_bytes_max,
+            "object_bytes_max must not exceed queue_bytes_max"
+        );
+        let (queue, waiting) = (VecDeque::new(), BTreeMap::new());
+        let (latest, held_until) = (Duration::ZERO, Duration::ZERO);
+        Self { settings, queue, queued_bytes: 0, waiting, latest, held_until, frozen_at: None }
+    }
+
+    /// Enqueues a range, unless the queue is full or the partition already uses as much of it as would remain free.
+    ///
+    /// # Panics
+    /// If the range is empty or its batches do not match its offsets and leader epoch (R5).
+    pub fn offer(&mut self, mut range: ReadyRange, now: Duration) -> Offered {
+        assert!(range.base < range.next, "a ready range must contain offsets");
+        assert!(!range.bytes.is_empty(), "a ready range must contain bytes");
+        debug_assert_eq!(
+            crc32c::crc32c(&range.bytes),
+            range.crc32c,
+            "the checksum of a ready range must match its bytes"
+        );
+        let batches = batches::check(&range.bytes, range.base, range.next, range.leader_epoch);
+        let fits = batches.is_ok() || is_planted(Planted::SliceOverEpochEnd);
+        assert!(fits, "ready range {}..{} of {}: {batches:?}", range.base, range.next, range.key);
+        let after = self.queued_bytes + range.bytes.len();
+        let own = self.waiting.get(&range.key).copied().unwrap_or(0);
+        if after + own > self.settings.queue_bytes_max && !self.queue.is_empty() {
+            return Offered::Full(range);
+        }
+        self.latest = self.latest.max(now);
+        range.offered_at = self.latest;
+        range.followers.sort_unstable();
+        self.queued_bytes = after;
+        *self.waiting.entry(range.key).or_default() += range.bytes.len();
+        self.queue.push_back(range);
+        Offered::Taken
+    }
+
+    /// Returns the time until the next object is due, which is zero if it is due now, or `None` if the queue is empty.
+    #[must_use]
+    pub fn due(&self, now: Duration) -> Option<Duration> {
+        let oldest = self.queue.front()?.offered_at;
+        if self.queued_bytes >= self.settings.object_bytes_max || self.queue.len() >= OBJECT_SLICES_MAX {
+            // The object is full, so waiting would not save a PUT.
+            return Some(Duration::ZERO);
+        }
+        let due = if self.queued_bytes >= self.settings.upload_bytes { oldest } else { self.window_end(oldest) };
+        let held = self.held_until.min(oldest + self.settings.held_max);
+        Some(due.max(held).saturating_sub(now))
+    }
+
+    /// Returns the end of the window whose first range was enqueued at `first`.
+    fn window_end(&self, first: Duration) -> Duration {
+        let interval = self.settings.interval;
+        self.frozen_at.filter(|frozen| (*frozen..*frozen + interval).contains(&first)).unwrap_or(first) + interval
+    }
+
+    /// Dequeues the next object if one is due and a PUT slot is free.
+    pub fn freeze(&mut self, now: Duration, slots_free: usize) -> Option<FrozenPlan> {
+        if slots_free == 0 || self.due(now)? > Duration::ZERO {
+            return None;
+        }
+        let oldest_at = self.queue.front()?.offered_at;
+        self.frozen_at = Some(now);
+        let ranges = self.take_oldest();
+        let bytes = ranges.iter().map(|range| range.bytes.len()).sum::<usize>();
+        let slices = merge::slices(ranges);
+        let bytes = u64::try_from(bytes).expect("usize fits u64");
+        assert_eq!(
+            slices.iter().map(|slice| slice.length).sum::<u64>(),
+            bytes,
+            "merging must preserve the total length"
+        );
+        Some(FrozenPlan { slices, bytes, oldest_at })
+    }
+
+    /// Dequeues as many of the oldest ranges as fit into one object, and always at least one.
+    fn take_oldest(&mut self) -> Vec<ReadyRange> {
+        let mut bytes = 0;
+        let fitting = self.queue.iter().take(OBJECT_SLICES_MAX).take_while(|range| {
+            bytes += range.bytes.len();
+            bytes <= self.settings.object_bytes_max
+        });
+        let count = fitting.count().max(1);
+        self.take_out(count)
+    }
+
+    fn take_out(&mut self, count: usize) -> Vec<ReadyRange> {
+        let ranges: Vec<ReadyRange> = self.queue.drain(..count).collect();
+        for range in &ranges {
+            self.queued_bytes -= range.bytes.len();
+            let Entry::Occupied(mut own) = self.waiting.entry(range.key) else {
+                unreachable!("every queued range is accounted for")
+            };
+            *own.get_mut() -= range.bytes.len();
+            if *own.get() == 0 {
+                own.remove();
+            }
+        }
+        ranges
+    }
+
+    /// Dequeues the ranges that were enqueued at or before `limit`. Their followers fall back to direct replication.
+    pub fn take_expired(&mut self, limit: Duration) -> Vec<ReadyRange> {
+        let count = self.queue.iter().take_while(|range| range.offered_at <= limit).count();
+        self.take_out(count)
+    }
+
+    /// Delays the next object until `until` to meet the PUT rate limit.
+    pub fn hold(&mut self, until: Duration) {
+        self.held_until = until;
+    }
+
+    /// Returns the total size of the queued ranges.
+    #[must_use]
+    pub fn queued_bytes(&self) -> usize {
+        self.queued_bytes
+    }
+
+    /// Returns the number of queued ranges.
+    #[must_use]
+    pub fn queued_ranges(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// Returns the time at which the oldest queued range was enqueued.
+    #[must_use]
+    pub fn oldest_at(&self) -> Option<Duration> {
+        self.queue.front().map(|range| range.offered_at)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,290 @@
+//! Interprets the HTTP responses of object stores.
+//!
+//! This module maps the status, error code and headers of one attempt to a [`StoreError`], and verifies that the
+//! response to a range GET contains exactly the requested bytes. It performs no I/O.
+
+use std::ops::Range;
+
+use sakia_remote::key::ObjectKey;
+use sakia_remote::request::{Listing, More, StoreError};
+
+/// The details of a failed HTTP request.
+#[derive(Clone, Copy, Debug)]
+pub struct Failure<'a> {
+    /// The HTTP status, or `None` if no response arrived.
+    pub status: Option<u16>,
+    /// The store's error code, such as `NoSuchKey`, if the response contains one.
+    pub code: Option<&'a str>,
+    /// A human-readable error message.
+    pub text: &'a str,
+}
+
+/// Maps a failed request to the [`StoreError`] variant that determines how the caller handles it.
+#[must_use]
+pub fn classify(failure: Failure<'_>) -> StoreError {
+    let why = describe(failure);
+    // The error code takes precedence, because stores send some codes with more than one status.
+    match failure.code {
+        Some(
+            "RequestTimeout"
+            | "ExpiredToken"
+            | "InvalidToken"
+            | "TokenRefreshRequired"
+            | "RequestTimeTooSkewed"
+            | "SlowDown"
+            | "ServiceUnavailable"
+            | "Throttling"
+            | "ThrottlingException",
+        ) => return StoreError::Retry { why },
+        Some("NoSuchKey") => return StoreError::Missing,
+        Some("NoSuchBucket" | "ContainerNotFound") => return StoreError::Refused { why },
+        Some("ConditionalRequestConflict" | "OperationAborted") => return StoreError::Conflict,
+        Some("PreconditionFailed" | "BlobAlreadyExists") => return StoreError::Exists,
+        _ => {}
+    }
+    match failure.status {
+        None => StoreError::Unknown { why, is_late: false },
+        Some(404) => StoreError::Missing,
+        Some(409) => StoreError::Conflict,
+        Some(412) => StoreError::Exists,
+        Some(408 | 425 | 429 | 503) => StoreError::Retry { why },
+        Some(501) => StoreError::Refused { why },
+        Some(500..) => StoreError::Unknown { why, is_late: false },
+        Some(300..500) => StoreError::Refused { why },
+        // The status indicates success, but the response could not be parsed.
+        Some(_) => StoreError::Unknown { why, is_late: false },
+    }
+}
+
+fn describe(failure: Failure<'_>) -> String {
+    let text = match (failure.status, failure.code) {
+        (Some(status), Some(code)) => format!("{status} {code}: {}", failure.text),
+        (Some(status), None) => format!("{status}: {}", failure.text),
+        (None, _) => failure.text.to_owned(),
+    };
+    match failure.code.and_then(remedy) {
+        Some(remedy) => format!("{text}; {remedy}"),
+        None => text,
+    }
+}
+
+/// Returns advice for the operator if the error code indicates a configuration problem.
+fn remedy(code: &str) -> Option<&'static str> {
+    match code {
+        "SignatureDoesNotMatch" | "InvalidAccessKeyId" => {
+            Some("check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and the region in remote.wal.storage.url")
+        }
+        "AccessDenied" => {
+            Some("grant these credentials permission to read, write, list and delete objects in the bucket")
+        }
+        "AuthenticationFailed" => Some("check the account in remote.wal.storage.url and AZURE_STORAGE_ACCOUNT_KEY"),
+        "AuthorizationPermissionMismatch" => {
+            Some("grant this identity the Storage Blob Data Contributor role on the container")
+        }
+        "NoSuchBucket" | "ContainerNotFound" => {
+            Some("create the bucket, or specify a different one in remote.wal.storage.url")
+        }
+        "NotImplemented" => Some("use a store that supports conditional writes (If-None-Match) and range reads"),
+        _ => None,
+    }
+}
+
+/// Returns the position of the requested bytes within the body of a response to a range GET.
+///
+/// `content_range` is the `Content-Range` header, which a 206 response has and a 200 response does not. A 200 response
+/// with the whole object is accepted, and the caller extracts the returned range from it.
+///
+/// # Errors
+/// [`StoreError::OutOfRange`] if the object ends before the requested range does, or [`StoreError::InvalidResponse`] if
+/// the headers do not match the request.
+pub fn place_range(
+    asked: &Range<u64>,
+    content_range: Option<&str>,
+    content_length: Option<u64>,
+) -> Result<Range<u64>, StoreError> {
+    let Some(content_range) = content_range else {
+        let length =
+            content_length.ok_or_else(|| bad("response has neither Content-Range nor Content-Length".to_owned()))?;
+        return if length < asked.end {
+            Err(StoreError::OutOfRange { asked: asked.end, length: Some(length) })
+        } else {
+            Ok(asked.clone())
+        };
+    };
+    let (range, total) =
+        parse_content_range(content_range).ok_or_else(|| bad(format!("invalid Content-Range {content_range:?}")))?;
+    if total < asked.end {
+        return Err(StoreError::OutOfRange { asked: asked.end, length: Some(total) });
+    }
+    if range != *asked {
+        return Err(bad(format!("received range {range:?}, requested {asked:?}")));
+    }
+    if content_length.is_some_and(|length| length != asked.end - asked.start) {
+        return Err(bad(format!("Content-Length {content_length:?} does not match requested range {asked:?}")));
+    }
+    Ok(0..asked.end - asked.start)
+}
+
+/// Removes the keys up to and including `after` from a page.
+///
+/// # Errors
+/// [`StoreError::InvalidResponse`] if no key remains although more pages follow. Some stores ignore the start key and
+/// always return the first page, which would make the caller loop forever.
+pub fn names_behind(mut page: Listing, after: Option<&ObjectKey>) -> Result<Listing, StoreError> {
+    page.objects.retain(|object| after.is_none_or(|after| object.key > *after));
+    if page.objects.is_empty() && page.more == More::Yes {
+        let after = after.map_or("", ObjectKey::as_str);
+        return Err(bad(format!("listing returned no keys after {after:?} but is truncated")));
+    }
+    Ok(page)
+}
+
+/// Parses the object length from the `Content-Range` header of a 416 response (`bytes */total`).
+#[must_use]
+pub fn length_of_unsatisfied(content_range: &str) -> Option<u64> {
+    content_range.strip_prefix("bytes */")?.parse().ok()
+}
+
+/// Returns the text of the first element called `name` in an XML error body. The element must not have children.
+#[must_use]
+pub fn xml_element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = body.split_once(&format!("<{name}>"))?;
+    rest.split_once("</").map(|(text, _)| text)
+}
+
+/// Formats an error together with its chain of sources, since usually only the innermost one is informative.
+#[must_use]
+pub fn causes(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        text = format!("{text}: {cause}");
+        source = cause.source();
+    }
+    text
+}
+
+fn bad(why: String) -> StoreError {
+    StoreError::BadReply { why }
+}
+
+/// Parses `bytes first-last/total`, where `last` is inclusive.
+fn parse_content_range(text: &str) -> Option<(Range<u64>, u64)> {
+    let (range, total) = text.strip_prefix("bytes ")?.split_once('/')?;
+    let (first, last) = range.split_once('-')?;
+    let end = last.parse::<u64>().ok()?.checked_add(1)?;
+    Some((first.parse().ok()?..end, total.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use sakia_remote::request::ListedObject;
+
+    fn kind(status: u16, code: Option<&str>) -> StoreError {
+        classify(Failure { status: Some(status), code, text: "" })
+    }
+
+    #[test]
+    fn distinguishes_conflict_already_exists_and_not_found() {
+        assert_eq!(kind(409, Some("ConditionalRequestConflict")), StoreError::Conflict);
+        assert_eq!(kind(412, None), StoreError::Exists);
+        assert_eq!(kind(404, Some("NoSuchKey")), StoreError::Missing);
+        assert!(matches!(kind(404, Some("NoSuchBucket")), StoreError::Refused { .. }));
+        assert_eq!(kind(409, Some("BlobAlreadyExists")), StoreError::Exists);
+        assert_eq!(kind(404, Some("BlobNotFound")), StoreError::Missing);
+        assert!(matches!(kind(404, Some("ContainerNotFound")), StoreError::Refused { .. }));
+    }
+
+    #[test]
+    fn extracts_code_and_message_from_xml_body() {
+        let body = "<?xml version=\"1.0\"?><Error><Code>NoSuchKey</Code><Message>no such</Message></Error>";
+        assert_eq!((xml_element(body, "Code"), xml_element(body, "Message")), (Some("NoSuchKey"), Some("no such")));
+        assert_eq!((xml_element(body, "Key"), xml_element("<Code>cut", "Code")), (None, None));
+    }
+
+    #[test]
+    fn transient_error_codes_are_retried_regardless_of_status() {
+        let cases = [
+            (400, "RequestTimeout"),
+            (400, "ExpiredToken"),
+            (403, "ExpiredToken"),
+            (403, "RequestTimeTooSkewed"),
+            (503, "SlowDown"),
+        ];
+        for (status, code) in cases {
+            assert!(matches!(kind(status, Some(code)), StoreError::Retry { .. }), "{status} {code}");
+        }
+        assert!(matches!(kind(429, None), StoreError::Retry { .. }));
+    }
+
+    #[test]
+    fn access_denied_is_rejected_rather_than_not_found() {
+        assert!(matches!(kind(403, Some("AccessDenied")), StoreError::Refused { .. }));
+        assert!(matches!(kind(501, Some("NotImplemented")), StoreError::Refused { .. }));
+        assert!(matches!(kind(301, Some("PermanentRedirect")), StoreError::Refused { .. }));
+    }
+
+    #[test]
+    fn configuration_errors_include_operator_advice() {
+        let remedies = [
+            ("SignatureDoesNotMatch", "AWS_SECRET_ACCESS_KEY"),
+            ("NoSuchBucket", "create the bucket"),
+            ("NotImplemented", "If-None-Match"),
+        ];
+        for (code, part) in remedies {
+            let told = kind(403, Some(code)).to_string();
+            assert!(told.contains(code) && told.contains(part), "{told}");
+        }
+    }
+
+    #[test]
+    fn internal_error_and_missing_response_have_unknown_outcome() {
+        assert!(matches!(kind(500, Some("InternalError")), StoreError::Unknown { .. }));
+        assert!(matches!(classify(Failure { status: None, code: None, text: "reset" }), StoreError::Unknown { .. }));
+    }
+
+    #[test]
+    fn accepts_only_the_requested_range() {
+        let asked = 100..200;
+        assert_eq!(place_range(&asked, Some("bytes 100-199/1000"), Some(100)), Ok(0..100));
+        assert_eq!(place_range(&asked, None, Some(1000)), Ok(100..200), "the range is extracted from the whole object");
+        let bad = [
+            (Some("bytes 0-99/1000"), Some(100)),
+            (Some("bytes 100-149/1000"), Some(50)),
+            (Some("bytes 100-199/1000"), Some(99)),
+            (Some("bytes 100-199/*"), Some(100)),
+            (Some("items 1-2/3"), Some(100)),
+            (None, None),
+        ];
+        for (content_range, length) in bad {
+            let got = place_range(&asked, content_range, length);
+            assert!(matches!(got, Err(StoreError::BadReply { .. })), "{content_range:?} {length:?}: {got:?}");
+        }
+    }
+
+    #[test]
+    fn listing_fails_if_store_ignores_start_key() {
+        let names = ["a", "b", "c"].map(ObjectKey::new);
+        let first = |more| {
+            let objects = names.iter().map(|key| ListedObject { key: key.clone(), length: 1, modified_ms: 0 });
+            Listing { objects: objects.collect(), more }
+        };
+        let behind = |more, after: Option<usize>| {
+            names_behind(first(more), after.map(|after| &names[after])).map(|page| page.objects.len())
+        };
+        assert_eq!(
+            [behind(More::Yes, None), behind(More::Yes, Some(0)), behind(More::No, Some(2))],
+            [Ok(3), Ok(2), Ok(0)]
+        );
+        assert!(matches!(behind(More::Yes, Some(2)), Err(StoreError::BadReply { .. })));
+    }
+
+    #[test]
+    fn clamped_range_is_reported_as_out_of_range() {
+        let short = Err(StoreError::OutOfRange { asked: 200, length: Some(150) });
+        assert_eq!(place_range(&(100..200), Some("bytes 100-149/150"), Some(50)), short);
+        assert_eq!(place_range(&(100..200), None, Some(150)), short);
+        assert_eq!(length_of_unsatisfied("bytes */150"), Some(150));
+    }
+}

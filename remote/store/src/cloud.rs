@@ -1,0 +1,114 @@
+//! Object stores for Google Cloud Storage and Azure Blob Storage.
+//!
+//! Requests run on store threads and are signed by the `object_store` crate. That crate also loads and refreshes
+//! credentials from the usual sources: environment variables, a credentials file, workload identity or instance
+//! identity.
+//!
+//! The crate's own retries are disabled and its HTTP client is replaced, so that every request sent is counted and
+//! classified here.
+
+mod client;
+pub mod http;
+pub mod page_tokens;
+
+use std::io;
+use std::str::FromStr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use object_store::RetryConfig;
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use sakia_remote::limits::{ATTEMPT_TIMEOUT, CONNECTION_IDLE_MAX};
+use sakia_remote::url::{AzUrl, GsUrl};
+
+use self::client::{CloudClient, Listings};
+use super::threads::ThreadedStore;
+use http::Connector;
+use page_tokens::Marks;
+
+/// Connection settings for a GCS bucket or an Azure container, in addition to its URL.
+#[derive(Clone)]
+pub struct CloudSettings {
+    /// The environment variables. Those starting with `GOOGLE_` or `AZURE_` configure the credentials.
+    pub variables: Vec<(String, String)>,
+    /// The number of store threads (`remote.wal.store.threads`), at least 1.
+    pub threads: usize,
+    /// The timeout for establishing a connection.
+    pub connect_timeout: Duration,
+    /// The timeout for one attempt, including its body.
+    pub attempt_timeout: Duration,
+    /// How long an idle connection is kept open.
+    pub idle_timeout: Duration,
+}
+
+impl CloudSettings {
+    /// Returns the defaults: one thread, a 1 s connect timeout, a 4 s attempt timeout and a 15 s idle timeout.
+    #[must_use]
+    pub fn new(variables: Vec<(String, String)>) -> Self {
+        Self {
+            variables,
+            threads: 1,
+            connect_timeout: Duration::from_secs(1),
+            attempt_timeout: ATTEMPT_TIMEOUT,
+            idle_timeout: CONNECTION_IDLE_MAX,
+        }
+    }
+
+    /// Returns the environment variables that start with `cloud` and that `object_store` recognizes as config keys.
+    fn of<'a, K: FromStr>(&'a self, cloud: &'a str) -> impl Iterator<Item = (K, &'a str)> {
+        let of_cloud = self.variables.iter().filter(move |(name, _)| name.starts_with(cloud));
+        of_cloud.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.as_str())))
+    }
+}
+
+/// Starts the store threads for a Google Cloud Storage bucket. No request is sent yet.
+///
+/// # Errors
+/// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
+pub fn open_gs(url: &GsUrl, settings: &CloudSettings) -> io::Result<ThreadedStore> {
+    ThreadedStore::start(settings.threads, |counters| {
+        let variables = settings.of("GOOGLE_");
+        let mut builder = variables.fold(GoogleCloudStorageBuilder::new(), |b, (key, value)| b.with_config(key, value));
+        if url.service().starts_with("http://") {
+            // Emulators need no token, and a real token must never be sent over plain HTTP.
+            builder = builder.with_bearer_token("");
+        }
+        let store = builder
+            .with_bucket_name(&url.bucket)
+            .with_base_url(url.service())
+            .with_retry(once())
+            .with_http_connector(Connector::new(url.service(), settings)?)
+            .build()?;
+        Ok(CloudClient::new(store, Listings::GoOnAfterNames, counters))
+    })
+}
+
+/// Starts the store threads for an Azure Blob Storage container. No request is sent yet.
+///
+/// # Errors
+/// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
+pub fn open_az(url: &AzUrl, settings: &CloudSettings) -> io::Result<ThreadedStore> {
+    let marks = Arc::new(Mutex::new(Marks::default()));
+    ThreadedStore::start(settings.threads, |counters| {
+        let variables = settings.of("AZURE_");
+        let mut builder = variables.fold(MicrosoftAzureBuilder::new(), |b, (key, value)| b.with_config(key, value));
+        if let Some((_, endpoint)) = settings.variables.iter().find(|(name, _)| name == "IDENTITY_ENDPOINT") {
+            builder = builder.with_msi_endpoint(endpoint);
+        }
+        let store = builder
+            // Only the URL selects the endpoint. Ignore an emulator setting in the environment.
+            .with_use_emulator(false)
+            .with_account(&url.account)
+            .with_container_name(&url.container)
+            .with_endpoint(url.service())
+            .with_retry(once())
+            .with_http_connector(Connector::new(&url.service(), settings)?)
+            .build()?;
+        Ok(CloudClient::new(store, Listings::GoOnAtMarks(Arc::clone(&marks)), counters))
+    })
+}
+
+fn once() -> RetryConfig {
+    RetryConfig { max_retries: 0, ..RetryConfig::default() }
+}

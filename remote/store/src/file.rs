@@ -1,0 +1,135 @@
+//! An object store that keeps objects as files on a shared or multi-attach volume.
+//!
+//! Each blocking file system call runs on its own thread, and the caller stops waiting for it after the attempt
+//! timeout.
+//!
+//! The file system enforces create-only writes atomically for all machines that mount the volume. Readers see either a
+//! whole object or none, and a successful PUT survives a power loss of the writing machine. A PUT costs one file write
+//! and sync, one `link` call and one directory sync.
+
+mod failure;
+mod volume;
+mod walk;
+
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_remote::cost::{StatusClass, StoreCounters, Verb};
+use sakia_remote::key::ObjectKey;
+use sakia_remote::limits::{ATTEMPT_TIMEOUT, FILE_CALLS_MAX};
+use sakia_remote::request::{Listing, Put, StoreError};
+use sakia_remote::url::FileUrl;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+
+use self::volume::Volume;
+use super::threads::{Client, ThreadedStore};
+
+/// The configuration of a file store.
+#[derive(Clone, Debug)]
+pub struct FileSettings {
+    /// The root directory. All brokers must use the same directory on the same volume.
+    pub folder: PathBuf,
+    /// The number of store threads (`remote.wal.store.threads`), at least 1.
+    pub threads: usize,
+    /// The timeout for one attempt. If the volume hangs for longer, the outcome is reported as unknown.
+    pub attempt_timeout: Duration,
+}
+
+impl FileSettings {
+    /// Returns the defaults: one thread and a 4 s attempt timeout.
+    #[must_use]
+    pub fn new(url: FileUrl) -> Self {
+        Self { folder: url.folder, threads: 1, attempt_timeout: ATTEMPT_TIMEOUT }
+    }
+}
+
+/// Checks the root directory and starts the store threads.
+///
+/// # Errors
+/// If the root does not exist, is not a directory or is not writable. The message includes advice for the operator.
+pub fn open(settings: &FileSettings) -> io::Result<ThreadedStore> {
+    let volume = Arc::new(Volume::open(&settings.folder)?);
+    ThreadedStore::start(settings.threads, |counters| {
+        Ok(FileClient {
+            volume: Arc::clone(&volume),
+            calls: Arc::new(Semaphore::new(FILE_CALLS_MAX)),
+            attempt_timeout: settings.attempt_timeout,
+            counters,
+        })
+    })
+}
+
+/// The client of one store thread. All clients share the [`Volume`].
+#[derive(Clone)]
+struct FileClient {
+    volume: Arc<Volume>,
+    calls: Arc<Semaphore>,
+    attempt_timeout: Duration,
+    counters: StoreCounters,
+}
+
+impl FileClient {
+    /// Runs one blocking call. A call that times out keeps running and holds its permit until it returns.
+    async fn attempt<T: Send + 'static>(
+        &self,
+        verb: Verb,
+        call: impl FnOnce(&Volume) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let limit = Instant::now() + self.attempt_timeout;
+        let Ok(slot) = timeout_at(limit, Arc::clone(&self.calls).acquire_owned()).await else {
+            // The call never started, so it is not counted as an attempt.
+            let folder = self.volume.folder().display();
+            let why = format!(
+                "{FILE_CALLS_MAX} file system calls are blocked on {folder}; check that the volume is responsive"
+            );
+            return Err(StoreError::Retry { why });
+        };
+        let slot = slot.expect("the semaphore is never closed");
+        let volume = Arc::clone(&self.volume);
+        let call = tokio::task::spawn_blocking(move || {
+            let outcome = call(&volume);
+            drop(slot);
+            outcome
+        });
+        let Ok(outcome) = timeout_at(limit, call).await else {
+            self.counters.attempt(verb, StatusClass::Unanswered);
+            return Err(StoreError::late(self.attempt_timeout));
+        };
+        let outcome = outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
+        self.counters.attempt(verb, StatusClass::of_outcome(&outcome));
+        outcome
+    }
+}
+
+impl Client for FileClient {
+    fn counting(&self, counters: StoreCounters) -> Self {
+        Self { counters, ..self.clone() }
+    }
+
+    async fn put(&self, put: Put) -> Result<(), StoreError> {
+        self.counters.sent(put.length());
+        self.attempt(Verb::Put, move |volume| volume.put(&put)).await
+    }
+
+    async fn get(&self, key: ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
+        let bytes = self.attempt(Verb::Get, move |volume| volume.get(&key, range)).await?;
+        self.counters.received(u64::try_from(bytes.len()).expect("usize fits u64"));
+        Ok(bytes)
+    }
+
+    async fn delete(&self, keys: Vec<ObjectKey>) -> Result<(), StoreError> {
+        self.attempt(Verb::Delete, move |volume| volume.delete(&keys)).await
+    }
+
+    async fn list(&self, prefix: String, after: Option<ObjectKey>) -> Result<Listing, StoreError> {
+        self.attempt(Verb::List, move |volume| volume.list(&prefix, after.as_ref())).await
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,216 @@
+//! Checks at startup that a bucket supports the operations that the remote WAL needs, and measures its latency.
+//!
+//! Each missing capability is reported with advice for the operator. In particular, a store that ignores create-only
+//! writes or does not apply them atomically would let two writers use the same key, which must be detected before a
+//! real race occurs.
+//!
+//! A probe takes four PUTs, four GETs, one LIST and one DELETE, on objects smaller than 200 bytes.
+
+use std::future::poll_fn;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::now;
+use sakia_remote::key::ObjectKey;
+use sakia_remote::request::{CreateOnly, Put, StoreError};
+
+use super::{ObjectStore, StoreFuture};
+
+/// The byte range used to test range reads.
+const PART: std::ops::Range<u64> = 7..19;
+
+/// The measured request latencies for one small object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RoundTrips {
+    /// The latency of a create-only PUT.
+    pub put: Duration,
+    /// The latency of a GET.
+    pub get: Duration,
+}
+
+/// The result of a completed probe.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Probed {
+    /// The measured latencies.
+    pub trips: RoundTrips,
+    /// The capabilities that the store does not provide.
+    pub lacks: Vec<Lack>,
+}
+
+/// A required capability that a store does not provide. The message includes advice for the operator.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Lack {
+    /// A create-only PUT overwrote an existing object.
+    #[error(
+        "the store overwrites existing objects on create-only writes, so two processes with the same node.id \
+             could write to the same key; use a store that supports conditional writes (If-None-Match)"
+    )]
+    CreateOnly,
+    /// Two concurrent create-only PUTs of the same key did not have exactly one winner.
+    #[error(
+        "the store accepted {winners} of two concurrent create-only writes to one key, so two processes with \
+             the same node.id could write to the same key; use a store with atomic conditional writes"
+    )]
+    AtomicCreate {
+        /// The number of PUTs that succeeded or took effect.
+        winners: usize,
+    },
+    /// A GET returned different bytes than were written.
+    #[error("the store returned different bytes than were written; use a different store")]
+    SameBytes,
+    /// A range GET did not return the requested bytes.
+    #[error(
+        "the store does not support range reads ({why}), so followers will fetch records directly from the \
+             leader; use a store that supports them, or a proxy that forwards the Range header"
+    )]
+    RangeGet {
+        /// The error or the unexpected response.
+        why: String,
+    },
+    /// A listing failed or did not include a newly written object.
+    #[error(
+        "the store does not list newly written objects ({why}), so objects of earlier broker epochs will not \
+             be deleted and a leader cannot recover lost records; grant permission to list the bucket"
+    )]
+    List {
+        /// The error or the unexpected response.
+        why: String,
+    },
+    /// A delete request failed or had no effect.
+    #[error(
+        "the store does not delete objects ({why}), so storage costs will grow without bound; grant \
+             permission to delete, or configure a lifecycle rule that expires objects"
+    )]
+    Delete {
+        /// The error or the unexpected response.
+        why: String,
+    },
+}
+
+/// A request failure that prevented the probe from completing.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{step}: {error}")]
+pub struct ProbeError {
+    /// The step of the probe that failed.
+    pub step: &'static str,
+    /// The error of that request.
+    pub error: StoreError,
+}
+
+/// Probes the store with temporary objects under the unused prefix `key`, and deletes them afterwards.
+///
+/// # Errors
+/// [`ProbeError`] if the store is unreachable, is not writable or fails during the probe. The failure may be transient.
+pub async fn probe(store: &dyn ObjectStore, key: &ObjectKey) -> Result<Probed, ProbeError> {
+    let name = |part: &str| ObjectKey::new(&format!("{key}/{part}"));
+    let (alone, raced) = (name("alone"), name("raced"));
+    let body = Bytes::from(format!("sakia bucket probe {key}"));
+    let put = create(&alone, &body);
+    let mut lacks = Vec::new();
+    let started = now();
+    store.put(put.clone()).await.map_err(failed("put"))?;
+    let put_done = now();
+    let read = store.get(&alone, 0..length(&body)).await.map_err(failed("get"))?;
+    let trips = RoundTrips { put: put_done - started, get: now() - put_done };
+    if read == body {
+        lacks.extend(part_of(store, &alone, &body).await?);
+    } else {
+        lacks.push(Lack::SameBytes);
+    }
+    match store.put(put).await {
+        Err(StoreError::Exists | StoreError::Conflict) => lacks.extend(race(store, &raced).await?),
+        Ok(()) => lacks.push(Lack::CreateOnly),
+        Err(error) => return Err(ProbeError { step: "second put", error }),
+    }
+    lacks.extend(list(store, key, &alone).await?);
+    lacks.extend(delete(store, vec![alone, raced]).await?);
+    Ok(Probed { trips, lacks })
+}
+
+fn create(key: &ObjectKey, body: &Bytes) -> Put {
+    Put { key: key.clone(), parts: vec![body.clone()], create_only: CreateOnly::Yes }
+}
+
+fn failed(step: &'static str) -> impl Fn(StoreError) -> ProbeError {
+    move |error| ProbeError { step, error }
+}
+
+fn length(bytes: &Bytes) -> u64 {
+    u64::try_from(bytes.len()).expect("usize fits u64")
+}
+
+/// Returns the message of a permanent error, which indicates a missing capability. A transient error fails the probe
+/// instead.
+fn lasting(step: &'static str, error: StoreError) -> Result<String, ProbeError> {
+    match error {
+        StoreError::Retry { .. } | StoreError::Unknown { .. } | StoreError::Conflict => Err(ProbeError { step, error }),
+        _ => Ok(error.to_string()),
+    }
+}
+
+async fn part_of(store: &dyn ObjectStore, key: &ObjectKey, body: &Bytes) -> Result<Option<Lack>, ProbeError> {
+    let place = |at: u64| usize::try_from(at).expect("a small constant");
+    match store.get(key, PART).await {
+        Ok(part) if part == body[place(PART.start)..place(PART.end)] => Ok(None),
+        Ok(part) => {
+            Ok(Some(Lack::RangeGet { why: format!("received {} bytes that do not match the range", part.len()) }))
+        }
+        Err(error) => Ok(Some(Lack::RangeGet { why: lasting("range get", error)? })),
+    }
+}
+
+/// Tests atomicity with two concurrent create-only PUTs of the same key.
+async fn race(store: &dyn ObjectStore, key: &ObjectKey) -> Result<Option<Lack>, ProbeError> {
+    let bodies =
+        [Bytes::from_static(b"sakia bucket probe, racer 0"), Bytes::from_static(b"sakia bucket probe, racer 1")];
+    let [first, second] = both(bodies.each_ref().map(|body| store.put(create(key, body)))).await;
+    let mut winners = Vec::new();
+    for (body, outcome) in bodies.into_iter().zip([first, second]) {
+        match outcome {
+            Ok(()) => winners.push(body),
+            Err(StoreError::Exists | StoreError::Conflict) => {}
+            Err(error) => return Err(ProbeError { step: "concurrent put", error }),
+        }
+    }
+    let [winner] = &winners[..] else { return Ok(Some(Lack::AtomicCreate { winners: winners.len() })) };
+    let stands = store.get(key, 0..length(winner)).await.map_err(failed("get after concurrent put"))?;
+    // If the bytes differ, the losing PUT took effect although it reported failure.
+    Ok((stands != winner).then_some(Lack::AtomicCreate { winners: 2 }))
+}
+
+async fn both<T>(mut futures: [StoreFuture<T>; 2]) -> [Result<T, StoreError>; 2] {
+    let mut outcomes = [const { None }; 2];
+    poll_fn(|context| {
+        for (future, outcome) in futures.iter_mut().zip(&mut outcomes) {
+            if outcome.is_none()
+                && let Poll::Ready(value) = future.as_mut().poll(context)
+            {
+                *outcome = Some(value);
+            }
+        }
+        if outcomes.iter().all(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    outcomes.map(|outcome| outcome.expect("both futures have completed"))
+}
+
+async fn list(store: &dyn ObjectStore, key: &ObjectKey, written: &ObjectKey) -> Result<Option<Lack>, ProbeError> {
+    match store.list(&format!("{key}/"), None).await {
+        Ok(page) if page.objects.iter().any(|object| object.key == *written) => Ok(None),
+        Ok(page) => Ok(Some(Lack::List { why: format!("listed {} keys without the new one", page.objects.len()) })),
+        Err(error) => Ok(Some(Lack::List { why: lasting("list", error)? })),
+    }
+}
+
+async fn delete(store: &dyn ObjectStore, keys: Vec<ObjectKey>) -> Result<Option<Lack>, ProbeError> {
+    let first = keys[0].clone();
+    if let Err(error) = store.delete(keys).await {
+        return Ok(Some(Lack::Delete { why: lasting("delete", error)? }));
+    }
+    match store.get(&first, 0..1).await {
+        Err(StoreError::Missing) => Ok(None),
+        Ok(_) => Ok(Some(Lack::Delete { why: "the object still exists".to_owned() })),
+        Err(error) => Err(ProbeError { step: "get after delete", error }),
+    }
+}

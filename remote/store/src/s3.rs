@@ -1,0 +1,88 @@
+//! An object store for Amazon S3, S3 Express One Zone and S3-compatible services.
+//!
+//! Requests run on store threads and use the AWS SDK, which also creates and refreshes the sessions that S3 Express
+//! requires. If no static credentials are configured, they are loaded from the SDK's default provider chain.
+
+mod body;
+mod client;
+pub mod credentials;
+mod directory;
+
+use std::time::Duration;
+use std::{fmt, io};
+
+use sakia_remote::limits::{ATTEMPT_TIMEOUT, CONNECTION_IDLE_MAX};
+use sakia_remote::url::S3Url;
+
+use self::client::S3Client;
+use super::threads::ThreadedStore;
+
+/// Static AWS credentials for signing requests.
+#[derive(Clone, PartialEq, Eq)]
+pub struct S3Credentials {
+    /// The access key ID (`AWS_ACCESS_KEY_ID`).
+    pub access_key: String,
+    /// The secret access key (`AWS_SECRET_ACCESS_KEY`).
+    pub secret_key: String,
+    /// The session token of temporary credentials (`AWS_SESSION_TOKEN`).
+    pub session_token: Option<String>,
+}
+
+impl S3Credentials {
+    /// Reads the standard AWS environment variables through `variable`. Returns `None` if either key is unset or empty.
+    #[must_use]
+    pub fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Option<Self> {
+        let present = |name| variable(name).filter(|value| !value.is_empty());
+        Some(Self {
+            access_key: present("AWS_ACCESS_KEY_ID")?,
+            secret_key: present("AWS_SECRET_ACCESS_KEY")?,
+            session_token: present("AWS_SESSION_TOKEN"),
+        })
+    }
+}
+
+impl fmt::Debug for S3Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "S3Credentials({}, secret redacted)", self.access_key)
+    }
+}
+
+/// Connection settings for an S3 bucket.
+#[derive(Clone, Debug)]
+pub struct S3Settings {
+    /// The bucket, its endpoint and the request options.
+    pub url: S3Url,
+    /// Static credentials, or `None` to use the SDK's default provider chain.
+    pub credentials: Option<S3Credentials>,
+    /// The number of store threads (`remote.wal.store.threads`), at least 1.
+    pub threads: usize,
+    /// The timeout for establishing a connection.
+    pub connect_timeout: Duration,
+    /// The timeout for one attempt, including its body.
+    pub attempt_timeout: Duration,
+    /// How long an idle connection is kept open.
+    pub idle_timeout: Duration,
+}
+
+impl S3Settings {
+    /// Returns the defaults: one thread, a 1 s connect timeout, a 4 s attempt timeout and a 15 s idle timeout.
+    #[must_use]
+    pub fn new(url: S3Url, credentials: impl Into<Option<S3Credentials>>) -> Self {
+        Self {
+            url,
+            credentials: credentials.into(),
+            threads: 1,
+            connect_timeout: Duration::from_secs(1),
+            attempt_timeout: ATTEMPT_TIMEOUT,
+            idle_timeout: CONNECTION_IDLE_MAX,
+        }
+    }
+}
+
+/// Starts the store threads for an S3 bucket. No request is sent yet.
+///
+/// # Errors
+/// If a store thread or its runtime cannot be started.
+pub fn open(settings: &S3Settings) -> io::Result<ThreadedStore> {
+    ThreadedStore::start(settings.threads, |counters| Ok(S3Client::new(settings, counters)))
+}

@@ -1,0 +1,390 @@
+//! Executes single request attempts through the AWS SDK.
+//!
+//! SDK retries are disabled, so each HTTP request is counted once. If a store does not support batch deletes, each key
+//! takes its own counted request. The `CreateSession` request that the SDK sends to S3 Express every five minutes is
+//! not counted.
+//!
+//! The SDK corrects its signing time from the previous response, so a skewed host clock costs one rejected attempt.
+//! Payloads are signed or checksummed only if the URL enables it, because objects contain their own checksums.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use aws_sdk_s3::config::retry::RetryConfig;
+use aws_sdk_s3::config::timeout::TimeoutConfig;
+use aws_sdk_s3::config::{
+    BehaviorVersion, Credentials, IdentityCache, Region, RequestChecksumCalculation, ResponseChecksumValidation,
+    SharedHttpClient, StalledStreamProtectionConfig,
+};
+use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_s3::operation::create_session::CreateSessionError;
+use aws_sdk_s3::operation::get_object::GetObjectOutput;
+use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
+use aws_sdk_s3::operation::list_objects_v2::builders::ListObjectsV2FluentBuilder;
+use aws_sdk_s3::primitives::{ByteStream, SdkBody};
+use aws_sdk_s3::types::{Delete, ObjectIdentifier};
+use aws_smithy_http_client::Builder;
+use aws_smithy_http_client::tls::Provider;
+use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
+use aws_smithy_types::base64;
+use bytes::{Bytes, BytesMut};
+use sakia_protocol::batch::crc;
+use sakia_remote::cost::{StatusClass, StoreCounters, Verb};
+use sakia_remote::key::ObjectKey;
+use sakia_remote::limits::DELETES_AT_ONCE;
+use sakia_remote::request::{CreateOnly, ListedObject, Listing, More, Put, StoreError};
+use sakia_remote::url::Addressing;
+use tokio::task::JoinSet;
+use tracing::warn;
+
+use super::body::lent_body;
+use super::directory::{Child, Part, Walk};
+use super::{S3Credentials, S3Settings, credentials as identity};
+use crate::classify::{Failure, causes, classify, length_of_unsatisfied, place_range};
+use crate::threads::Client;
+use crate::walk_cache::Walks;
+
+/// The raw HTTP response attached to an SDK error.
+type RawResponse = aws_sdk_s3::config::http::HttpResponse;
+
+/// The S3 client of one store thread.
+#[derive(Clone)]
+pub(super) struct S3Client {
+    client: aws_sdk_s3::Client,
+    bucket: String,
+    tells_checksum: bool,
+    signs_payload: bool,
+    /// Whether the store has rejected a batch delete, so that keys must be deleted individually.
+    deletes_each: Arc<AtomicBool>,
+    /// The listings in progress. Only directory buckets need this cache.
+    walks: Option<Arc<Walks<Walk>>>,
+    attempt_timeout: Duration,
+    counters: StoreCounters,
+    /// Ensures that the clock skew warning is logged only once.
+    wrong_clock: Arc<Once>,
+    keys_refused: identity::Refused,
+}
+
+impl S3Client {
+    pub(super) fn new(settings: &S3Settings, counters: StoreCounters) -> Self {
+        let timeouts = TimeoutConfig::builder().connect_timeout(settings.connect_timeout).build();
+        let region = Region::new(settings.url.region.clone());
+        let mut config = aws_sdk_s3::Config::builder()
+            .behavior_version(BehaviorVersion::latest())
+            .region(region.clone())
+            .force_path_style(settings.url.addressing == Addressing::Path)
+            .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
+            .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
+            .retry_config(RetryConfig::disabled())
+            .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
+            .timeout_config(timeouts)
+            .http_client(http_client(settings));
+        if let Some(endpoint) = &settings.url.endpoint {
+            config = config.endpoint_url(endpoint);
+        }
+        let keys_refused = identity::Refused::default();
+        config = match settings.credentials.clone() {
+            Some(S3Credentials { access_key, secret_key, session_token }) => {
+                config.credentials_provider(Credentials::new(access_key, secret_key, session_token, None, "settings"))
+            }
+            None => {
+                // The provider has its own cache, which it invalidates when the store rejects the credentials.
+                let search = identity::Search::new(region, tls_client(settings), keys_refused.clone());
+                config.identity_cache(IdentityCache::no_cache()).credentials_provider(search)
+            }
+        };
+        Self {
+            client: aws_sdk_s3::Client::from_conf(config.build()),
+            bucket: settings.url.bucket.clone(),
+            tells_checksum: settings.url.tells_checksum,
+            signs_payload: settings.url.signs_payload,
+            deletes_each: Arc::default(),
+            walks: settings.url.is_directory_bucket().then(Arc::default),
+            attempt_timeout: settings.attempt_timeout,
+            counters,
+            wrong_clock: Arc::new(Once::new()),
+            keys_refused,
+        }
+    }
+}
+
+impl Client for S3Client {
+    fn counting(&self, counters: StoreCounters) -> Self {
+        Self { counters, ..self.clone() }
+    }
+
+    async fn put(&self, put: Put) -> Result<(), StoreError> {
+        let length = put.length();
+        let checksum = self.tells_checksum.then(|| {
+            let crc = put.parts.iter().fold(0, |crc, part| crc::append(crc, part));
+            base64::encode(crc.to_be_bytes())
+        });
+        // Signing hashes the payload first, which requires one contiguous buffer.
+        let body = match self.signs_payload {
+            true => SdkBody::from(Bytes::from(put.parts.concat())),
+            false => lent_body(put.parts),
+        };
+        let mut request = self
+            .client
+            .put_object()
+            .bucket(&self.bucket)
+            .key(put.key.as_str())
+            .content_length(i64::try_from(length).expect("an object is shorter than 2^63"))
+            .set_checksum_crc32_c(checksum)
+            .body(ByteStream::new(body));
+        if put.create_only == CreateOnly::Yes {
+            request = request.if_none_match("*");
+        }
+        self.counters.sent(length);
+        let request = request.customize();
+        let request = if self.signs_payload { request } else { request.disable_payload_signing() };
+        let outcome = tokio::time::timeout(self.attempt_timeout, request.send()).await;
+        self.settle(Verb::Put, outcome).map(|_| ())
+    }
+
+    async fn get(&self, key: ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
+        let header = format!("bytes={}-{}", range.start, range.end - 1);
+        let request = self.client.get_object().bucket(&self.bucket).key(key.as_str()).range(header);
+        // One deadline covers the headers and the body, so a stalled body also fails the attempt.
+        let limit = tokio::time::Instant::now() + self.attempt_timeout;
+        let outcome = tokio::time::timeout_at(limit, request.send()).await;
+        let output = match self.settle(Verb::Get, outcome) {
+            Err(StoreError::OutOfRange { length, .. }) => {
+                return Err(StoreError::OutOfRange { asked: range.end, length });
+            }
+            other => other?,
+        };
+        let body = tokio::time::timeout_at(limit, self.read_body(output, range)).await;
+        body.unwrap_or_else(|_| Err(StoreError::late(self.attempt_timeout)))
+    }
+
+    async fn delete(&self, keys: Vec<ObjectKey>) -> Result<(), StoreError> {
+        if self.deletes_each.load(Ordering::Relaxed) {
+            return self.delete_each(keys).await;
+        }
+        let identifiers = keys.iter().map(|key| {
+            ObjectIdentifier::builder().key(key.as_str()).build().expect("the key is the only required field")
+        });
+        let delete = Delete::builder().set_objects(Some(identifiers.collect())).quiet(true).build();
+        let delete = delete.expect("the object list is the only required field");
+        let attempt = self.client.delete_objects().bucket(&self.bucket).delete(delete).send();
+        let outcome = tokio::time::timeout(self.attempt_timeout, attempt).await;
+        let status = match &outcome {
+            Ok(Err(error)) => error.raw_response().map(|response| response.status().as_u16()),
+            Ok(Ok(_)) | Err(_) => None,
+        };
+        let settled = self.settle(Verb::Delete, outcome);
+        if matches!(status, Some(400 | 405 | 501)) && matches!(settled, Err(StoreError::Refused { .. })) {
+            self.delete_each(keys).await?;
+            // Individual deletes succeeded, so the store rejected only the batch form.
+            self.deletes_each.store(true, Ordering::Relaxed);
+            return Ok(());
+        }
+        let output = settled?;
+        let Some(error) = output.errors().iter().find(|error| error.code() != Some("NoSuchKey")) else { return Ok(()) };
+        let text = format!("failed to delete an object: code {:?}, key {:?}", error.code(), error.key());
+        match error.code() {
+            // S3 checks the delete permission per key, so the request succeeds even if the permission is missing.
+            code @ Some("AccessDenied") => Err(classify(Failure { status: Some(403), code, text: &text })),
+            _ => Err(StoreError::Retry { why: text }),
+        }
+    }
+
+    async fn list(&self, prefix: String, after: Option<ObjectKey>) -> Result<Listing, StoreError> {
+        if let Some(walks) = &self.walks {
+            return self.list_directory(walks, &prefix, after).await;
+        }
+        let after = after.map(|key| key.as_str().to_owned());
+        let request = self.client.list_objects_v2().prefix(prefix).set_start_after(after);
+        let mut mark = None;
+        loop {
+            let output = self.page(request.clone().set_continuation_token(mark)).await?;
+            let objects: Vec<ListedObject> = listed(&output).collect();
+            let more = if output.is_truncated() == Some(true) { More::Yes } else { More::No };
+            // Skip empty pages, which the caller would mistake for the end of the listing.
+            mark = output.next_continuation_token.filter(|_| more == More::Yes && objects.is_empty());
+            if mark.is_none() {
+                return Ok(Listing { objects, more });
+            }
+        }
+    }
+}
+
+impl S3Client {
+    /// Deletes keys with one request each, for stores that do not support batch deletes or that require a `Content-MD5`
+    /// header, which the SDK no longer sends.
+    ///
+    /// Occasional failures are expected among a thousand requests, so failed keys are retried until a whole round
+    /// fails.
+    async fn delete_each(&self, mut keys: Vec<ObjectKey>) -> Result<(), StoreError> {
+        while !keys.is_empty() {
+            let mut requests = JoinSet::new();
+            for key in keys.drain(..keys.len().min(DELETES_AT_ONCE)) {
+                let client = self.clone();
+                requests.spawn(async move { client.delete_one(&key).await.map_err(|error| (key, error)) });
+            }
+            let (sent, mut failed, mut last) = (requests.len(), Vec::new(), Ok(()));
+            while let Some(outcome) = requests.join_next().await {
+                if let Err((key, error)) = outcome.expect("a delete task does not panic") {
+                    failed.push(key);
+                    last = Err(error);
+                }
+            }
+            if failed.len() == sent {
+                return last;
+            }
+            keys.splice(..0, failed);
+        }
+        Ok(())
+    }
+
+    async fn delete_one(&self, key: &ObjectKey) -> Result<(), StoreError> {
+        let attempt = self.client.delete_object().bucket(&self.bucket).key(key.as_str()).send();
+        let outcome = tokio::time::timeout(self.attempt_timeout, attempt).await;
+        match self.settle(Verb::Delete, outcome) {
+            Ok(_) | Err(StoreError::Missing) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn list_directory(
+        &self,
+        walks: &Walks<Walk>,
+        prefix: &str,
+        after: Option<ObjectKey>,
+    ) -> Result<Listing, StoreError> {
+        let mut walk = match walks.take(prefix, after.as_ref()) {
+            Some(walk) => walk,
+            None => Walk::begin(self, prefix, after.as_ref()).await?,
+        };
+        let page = walk.page(self).await?;
+        if let (More::Yes, Some(last)) = (page.more, page.objects.last()) {
+            walks.keep(prefix, &last.key, walk);
+        }
+        Ok(page)
+    }
+
+    /// Lists one page of a directory's immediate children, starting at the continuation token if one is given.
+    pub(super) async fn part_of_folder(&self, folder: &str, mark: Option<String>) -> Result<Part, StoreError> {
+        let request = self.client.list_objects_v2().delimiter("/").set_continuation_token(mark);
+        let output = self.page(request.set_prefix(Some(folder.to_owned()).filter(|name| !name.is_empty()))).await?;
+        let folders = output.common_prefixes().iter().filter_map(|folder| folder.prefix().map(ToOwned::to_owned));
+        let children = folders.map(Child::Folder).chain(listed(&output).map(Child::Object)).collect();
+        let next = output.next_continuation_token().filter(|_| output.is_truncated() == Some(true));
+        Ok((children, next.map(ToOwned::to_owned)))
+    }
+
+    async fn page(&self, request: ListObjectsV2FluentBuilder) -> Result<ListObjectsV2Output, StoreError> {
+        let outcome = tokio::time::timeout(self.attempt_timeout, request.bucket(&self.bucket).send()).await;
+        self.settle(Verb::List, outcome)
+    }
+
+    async fn read_body(&self, output: GetObjectOutput, asked: Range<u64>) -> Result<Bytes, StoreError> {
+        let content_length = output.content_length().and_then(|length| u64::try_from(length).ok());
+        let place = place_range(&asked, output.content_range(), content_length)?;
+        let wanted = usize_of(asked.end - asked.start)?;
+        let mut skip = usize_of(place.start)?;
+        let mut bytes = BytesMut::with_capacity(wanted);
+        let mut body = output.body;
+        while bytes.len() < wanted {
+            let Some(frame) = body.next().await else { break };
+            let frame = frame
+                .map_err(|error| StoreError::BadReply { why: format!("response body was interrupted: {error}") })?;
+            self.counters.received(u64::try_from(frame.len()).expect("usize fits u64"));
+            let skipped = skip.min(frame.len());
+            skip -= skipped;
+            let rest = &frame[skipped..];
+            bytes.extend_from_slice(&rest[..rest.len().min(wanted - bytes.len())]);
+        }
+        if bytes.len() < wanted {
+            return Err(StoreError::BadReply { why: format!("received {} bytes for range {asked:?}", bytes.len()) });
+        }
+        Ok(bytes.freeze())
+    }
+
+    /// Counts the attempt and converts an SDK error into a [`StoreError`].
+    fn settle<T, E: ProvideErrorMetadata + std::error::Error + 'static>(
+        &self,
+        verb: Verb,
+        outcome: Result<Result<T, SdkError<E, RawResponse>>, tokio::time::error::Elapsed>,
+    ) -> Result<T, StoreError> {
+        let error = match outcome {
+            Ok(Ok(output)) => {
+                self.counters.attempt(verb, StatusClass::Success);
+                return Ok(output);
+            }
+            Ok(Err(error)) => error,
+            Err(_) => {
+                self.counters.attempt(verb, StatusClass::Unanswered);
+                return Err(StoreError::late(self.attempt_timeout));
+            }
+        };
+        if let Some(refused) = session_failure(&error) {
+            // Session creation failed, so the request itself was never sent and is not counted.
+            self.keys_refused.note(refused.code());
+            let status = refused.raw_response().map(|response| response.status().as_u16());
+            let text = refused.message().map_or_else(|| causes(refused), ToOwned::to_owned);
+            return Err(classify(Failure { status, code: refused.code(), text: &text }));
+        }
+        let response = error.raw_response();
+        let status = response.map(|response| response.status().as_u16());
+        self.counters.attempt(verb, status.map_or(StatusClass::Unanswered, StatusClass::of));
+        let code = error.code();
+        self.keys_refused.note(code);
+        if code == Some("RequestTimeTooSkewed") {
+            self.wrong_clock.call_once(|| {
+                warn!(
+                    "the local clock differs from the bucket's clock by several minutes; signing requests with \
+                     the bucket's time from now on. Synchronize the local clock"
+                );
+            });
+        }
+        if status == Some(416) {
+            let total = response.and_then(|response| response.headers().get("content-range"));
+            let length = total.and_then(length_of_unsatisfied);
+            return Err(StoreError::OutOfRange { asked: 0, length });
+        }
+        let text = error.message().map_or_else(|| causes(&error), ToOwned::to_owned);
+        Err(classify(Failure { status, code, text: &text }))
+    }
+}
+
+fn listed(output: &ListObjectsV2Output) -> impl Iterator<Item = ListedObject> {
+    output.contents().iter().filter_map(|object| {
+        Some(ListedObject {
+            key: ObjectKey::new(object.key()?),
+            length: u64::try_from(object.size().unwrap_or(0)).unwrap_or(0),
+            modified_ms: object.last_modified().and_then(|at| at.to_millis().ok()).unwrap_or(i64::MAX),
+        })
+    })
+}
+
+/// Returns the `CreateSession` error in the source chain of `error`, if there is one.
+fn session_failure<'a>(
+    error: &'a (dyn std::error::Error + 'static),
+) -> Option<&'a SdkError<CreateSessionError, RawResponse>> {
+    std::iter::successors(Some(error), |error| error.source()).find_map(|error| error.downcast_ref())
+}
+
+fn http_client(settings: &S3Settings) -> SharedHttpClient {
+    if settings.url.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://")) {
+        connections(settings).build_http()
+    } else {
+        tls_client(settings)
+    }
+}
+
+fn tls_client(settings: &S3Settings) -> SharedHttpClient {
+    connections(settings).tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https()
+}
+
+/// Returns a client builder that closes idle connections before the store does, which is after about 20 s.
+fn connections(settings: &S3Settings) -> Builder {
+    Builder::new().pool_idle_timeout(settings.idle_timeout)
+}
+
+fn usize_of(value: u64) -> Result<usize, StoreError> {
+    usize::try_from(value).map_err(|_| StoreError::BadReply { why: format!("{value} bytes do not fit in memory") })
+}

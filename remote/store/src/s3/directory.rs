@@ -1,0 +1,162 @@
+//! Provides sorted, resumable listings for S3 Express directory buckets.
+//!
+//! `ListObjectsV2` on a directory bucket returns keys in arbitrary order, accepts only whole directories as prefixes,
+//! and cannot start after a key. This module therefore reads and sorts one directory at a time. A listing costs one
+//! request per 1,000 entries of every directory that may contain a matching key.
+
+use sakia_remote::key::ObjectKey;
+use sakia_remote::limits::{LIST_NAMES_MAX, WALK_NAMES_MAX};
+use sakia_remote::request::{ListedObject, Listing, More, StoreError};
+
+use super::client::S3Client;
+
+/// An immediate child of a directory.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Child {
+    Object(ListedObject),
+    /// A subdirectory. Its name includes the trailing slash, so it sorts like the keys inside it.
+    Folder(String),
+}
+
+impl Child {
+    fn name(&self) -> &str {
+        match self {
+            Self::Object(object) => object.key.as_str(),
+            Self::Folder(name) => name,
+        }
+    }
+}
+
+/// One page of a directory's children, and the continuation token if more follow.
+pub(super) type Part = (Vec<Child>, Option<String>);
+
+/// A directory whose children have been read and sorted.
+struct Folder {
+    name: String,
+    /// The unvisited children in reverse order, so that the next one is last.
+    children: Vec<Child>,
+    /// If set, the children were truncated at this key and the directory must be read again for the rest.
+    cut_at: Option<String>,
+}
+
+/// The state of a listing in progress.
+pub(super) struct Walk {
+    prefix: String,
+    after: Option<String>,
+    /// The stack of open directories, from the outermost to the current one.
+    open: Vec<Folder>,
+}
+
+impl Walk {
+    /// Starts a listing of the keys that begin with `prefix` and sort after `after`.
+    pub(super) async fn begin(client: &S3Client, prefix: &str, after: Option<&ObjectKey>) -> Result<Self, StoreError> {
+        let after = after.map(|after| after.as_str().to_owned());
+        let mut walk = Self { prefix: prefix.to_owned(), after, open: Vec::new() };
+        let outermost = prefix.rfind('/').map_or("", |slash| &prefix[..=slash]);
+        walk.enter(client, outermost.to_owned()).await?;
+        Ok(walk)
+    }
+
+    /// Returns the next page of keys in sorted order.
+    pub(super) async fn page(&mut self, client: &S3Client) -> Result<Listing, StoreError> {
+        let mut objects = Vec::new();
+        while objects.len() < LIST_NAMES_MAX {
+            let Some(folder) = self.open.last_mut() else { break };
+            match (folder.children.pop(), folder.cut_at.take()) {
+                (Some(child), cut_at) => {
+                    folder.cut_at = cut_at;
+                    match child {
+                        Child::Object(object) => objects.push(object),
+                        Child::Folder(name) => self.enter(client, name).await?,
+                    }
+                }
+                (None, Some(cut_at)) => {
+                    let name = std::mem::take(&mut folder.name);
+                    self.open.pop();
+                    self.after = Some(cut_at);
+                    self.enter(client, name).await?;
+                }
+                (None, None) => drop(self.open.pop()),
+            }
+        }
+        let is_over = self.open.iter().all(|folder| folder.children.is_empty() && folder.cut_at.is_none());
+        Ok(Listing { objects, more: if is_over { More::No } else { More::Yes } })
+    }
+
+    async fn enter(&mut self, client: &S3Client, name: String) -> Result<(), StoreError> {
+        let (mut children, mut cut_at, mut mark) = (Vec::new(), None, None);
+        loop {
+            let (part, next) = client.part_of_folder(&name, mark).await?;
+            children.extend(part.into_iter().filter(|child| self.may_hold(child)));
+            if children.len() > 2 * WALK_NAMES_MAX || next.is_none() {
+                cut_at = keep_first(&mut children, WALK_NAMES_MAX).or(cut_at);
+            }
+            if next.is_none() {
+                break;
+            }
+            mark = next;
+        }
+        children.reverse();
+        self.open.push(Folder { name, children, cut_at });
+        Ok(())
+    }
+
+    /// Returns whether the child, or any key under it, can match the listing.
+    fn may_hold(&self, child: &Child) -> bool {
+        let name = child.name();
+        let is_above = |asked: &str| matches!(child, Child::Folder(_)) && asked.starts_with(name);
+        let fits = name.starts_with(&self.prefix) || is_above(&self.prefix);
+        fits && self.after.as_deref().is_none_or(|after| name > after || is_above(after))
+    }
+}
+
+/// Sorts `children` and keeps the first `count`. If any were dropped, returns a key that sorts between the kept and the
+/// dropped children.
+fn keep_first(children: &mut Vec<Child>, count: usize) -> Option<String> {
+    children.sort_unstable_by(|one, other| one.name().cmp(other.name()));
+    let is_cut = children.len() > count;
+    children.truncate(count);
+    children.last().filter(|_| is_cut).map(|last| match last {
+        Child::Object(object) => object.key.as_str().to_owned(),
+        Child::Folder(name) => format!("{name}{}", char::MAX),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn object(name: &str) -> Child {
+        Child::Object(ListedObject { key: ObjectKey::new(name), length: 1, modified_ms: 0 })
+    }
+
+    fn folder(name: &str) -> Child {
+        Child::Folder(name.to_owned())
+    }
+
+    #[test]
+    fn visits_only_children_that_may_match() {
+        let walk = |prefix: &str, after: Option<&str>| Walk {
+            prefix: prefix.to_owned(),
+            after: after.map(ToOwned::to_owned),
+            open: Vec::new(),
+        };
+        let held =
+            |walk: Walk, children: &[Child]| children.iter().map(|child| walk.may_hold(child)).collect::<Vec<_>>();
+        let children = [object("p/a"), folder("p/a/"), folder("p/b/"), object("p/bc"), folder("p/c/")];
+        assert_eq!(held(walk("p/", None), &children), [true; 5]);
+        assert_eq!(held(walk("p/b", None), &children), [false, false, true, true, false]);
+        assert_eq!(held(walk("p/b/x", None), &children), [false, false, true, false, false]);
+        assert_eq!(held(walk("p/", Some("p/b/7")), &children), [false, false, true, true, true]);
+        assert_eq!(held(walk("p/", Some("p/b~")), &children), [false, false, false, false, true]);
+    }
+
+    #[test]
+    fn truncated_directory_resumes_after_last_child_and_its_contents() {
+        let mut children = vec![object("d"), folder("c/"), object("a"), folder("b/")];
+        let cut_at = keep_first(&mut children, 3).expect("one child is dropped");
+        assert_eq!(children, [object("a"), folder("b/"), folder("c/")]);
+        assert!("c/zzz" < cut_at.as_str() && cut_at.as_str() < "d");
+        assert_eq!(keep_first(&mut children, 3), None);
+    }
+}

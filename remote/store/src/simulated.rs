@@ -1,0 +1,317 @@
+//! An in-memory object store that is shared by all machines of a simulation.
+//!
+//! Create-only writes are atomic, latencies are derived from the bucket's seed, tests inject faults, and a ledger
+//! counts the requests that the bucket has processed.
+//!
+//! Each attempt takes effect atomically halfway through its latency. A future that is dropped before that point changes
+//! nothing, and one that is dropped afterwards has taken effect.
+
+mod bucket;
+
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::sim::WALL_CLOCK_START_MS;
+use sakia_io::{now, sleep};
+use sakia_remote::cost::{Purpose, StatusClass, StoreCounters, StoreCounts, Verb};
+use sakia_remote::key::ObjectKey;
+use sakia_remote::limits::DELETE_KEYS_MAX;
+use sakia_remote::request::{ListedObject, Listing, Put, StoreError};
+
+use self::bucket::State;
+use super::{ObjectStore, StoreFuture};
+
+/// The base request latencies. Each attempt takes between 0.8 and 1.6 times its base latency.
+#[derive(Clone, Copy, Debug)]
+pub struct Latency {
+    /// The base latency of a PUT.
+    pub put: Duration,
+    /// The base latency of all other requests.
+    pub get: Duration,
+    /// How long a client waits for a response before the attempt times out.
+    pub attempt_timeout: Duration,
+}
+
+impl Default for Latency {
+    fn default() -> Self {
+        Self { put: Duration::from_millis(5), get: Duration::from_millis(4), attempt_timeout: Duration::from_secs(2) }
+    }
+}
+
+/// The availability of the bucket to all clients.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Reach {
+    /// The bucket serves requests.
+    #[default]
+    Up,
+    /// The bucket does not respond. Attempts time out and have no effect.
+    Down,
+    /// The bucket rejects every request with a 403.
+    Denied,
+}
+
+/// The faults that a test can inject.
+#[derive(Clone, Default, Debug)]
+pub struct Faults {
+    /// The availability of the bucket to all clients.
+    pub reach: Reach,
+    /// The names of the clients that cannot reach the bucket.
+    pub cut_clients: BTreeSet<String>,
+    /// The objects for which a GET returns 404 although they exist.
+    pub hidden: BTreeSet<ObjectKey>,
+    /// The rate of attempts that fail with a 503 and have no effect, per 1,000.
+    pub slow_downs_per_mille: u32,
+    /// The rate of PUTs that take effect but lose their response, per 1,000.
+    pub lost_put_replies_per_mille: u32,
+    /// The number of upcoming PUTs that take effect but lose their response.
+    pub next_lost_put_replies: u32,
+    /// The number of upcoming create-only PUTs that fail with a 409 and have no effect.
+    pub next_conflicts: u32,
+    /// The rate of GETs whose response is truncated by one byte, per 1,000.
+    pub short_gets_per_mille: u32,
+    /// The rate of GETs whose response has one flipped bit, per 1,000. The stored object is not modified.
+    pub turned_gets_per_mille: u32,
+    /// The rate of attempts that take an extra second, per 1,000.
+    pub stalls_per_mille: u32,
+    /// Extra latency for every attempt.
+    pub slow: Duration,
+    /// Extra latency for connecting, paid by a client's first request and after it has been idle for
+    /// `CONNECTION_IDLE_MAX`.
+    pub connecting: Duration,
+}
+
+/// The request counts for one client and request type.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Requests {
+    /// The number of requests that the client has started.
+    pub sent: u64,
+    /// The number of requests that the bucket has executed, excluding injected 503s and 403s. Their responses may still
+    /// be in flight.
+    pub carried_out: u64,
+}
+
+/// A simulated bucket. Clones share the same state.
+#[derive(Clone)]
+pub struct SimulatedBucket {
+    state: Arc<Mutex<State>>,
+    ledger: StoreCounters,
+}
+
+impl SimulatedBucket {
+    /// Creates an empty bucket with default latencies. `seed` determines all of its random behaviour.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self::with_latency(seed, Latency::default())
+    }
+
+    /// Creates an empty bucket with the given latencies.
+    #[must_use]
+    pub fn with_latency(seed: u64, latency: Latency) -> Self {
+        Self { state: Arc::new(Mutex::new(State::new(seed, latency))), ledger: StoreCounters::default() }
+    }
+
+    /// Creates a client. [`Faults::partitioned_clients`] refers to it by `name`.
+    #[must_use]
+    pub fn client(&self, name: &str) -> SimulatedStore {
+        SimulatedStore { bucket: self.clone(), name: Arc::from(name), counters: StoreCounters::default() }
+    }
+
+    /// Modifies the injected faults.
+    pub fn change_faults(&self, change: impl FnOnce(&mut Faults)) {
+        change(&mut self.lock().faults);
+    }
+
+    /// Returns the bucket's own counts of the requests that it has processed. `sent_bytes` are uploads and
+    /// `received_bytes` are downloads.
+    #[must_use]
+    pub fn ledger(&self) -> StoreCounts {
+        self.ledger.counts()
+    }
+
+    /// Returns the client's peak number of concurrent PUTs since the previous call.
+    pub fn puts_at_once(&self, client: &str) -> usize {
+        self.lock().clients.get_mut(client).map_or(0, bucket::Client::take_puts_max)
+    }
+
+    /// Returns the client's request counts for `verb`.
+    #[must_use]
+    pub fn requests(&self, client: &str, verb: Verb) -> Requests {
+        self.lock().clients.get(client).map_or_else(Requests::default, |client| client.requests(verb))
+    }
+
+    /// Returns the keys of all objects in sorted order.
+    #[must_use]
+    pub fn keys(&self) -> Vec<ObjectKey> {
+        self.lock().objects.keys().cloned().collect()
+    }
+
+    /// Returns the contents of an object without simulating a request.
+    #[must_use]
+    pub fn object(&self, key: &ObjectKey) -> Option<Bytes> {
+        self.lock().objects.get(key).map(|object| object.bytes.clone())
+    }
+
+    /// Writes an object without simulating a request, to inject corruption or another writer's object.
+    pub fn overwrite(&self, key: &ObjectKey, bytes: Bytes) {
+        let modified_ms = clock_ms();
+        self.lock().objects.insert(key.clone(), bucket::Object { bytes, modified_ms });
+    }
+
+    /// Makes all objects older by `by`, without advancing the simulation's clock.
+    pub fn age(&self, by: Duration) {
+        let by_ms = i64::try_from(by.as_millis()).expect("the duration fits in i64 milliseconds");
+        self.lock().objects.values_mut().for_each(|object| object.modified_ms -= by_ms);
+    }
+
+    /// Removes an object without simulating a request.
+    pub fn remove(&self, key: &ObjectKey) {
+        self.lock().objects.remove(key);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("the lock is not poisoned")
+    }
+}
+
+/// Returns the time of the bucket's clock, which is not affected by clock faults injected into machines.
+fn clock_ms() -> i64 {
+    WALL_CLOCK_START_MS + i64::try_from(now().as_duration().as_millis()).expect("simulated times are short")
+}
+
+/// One client of a [`SimulatedBucket`].
+#[derive(Clone)]
+pub struct SimulatedStore {
+    bucket: SimulatedBucket,
+    name: Arc<str>,
+    counters: StoreCounters,
+}
+
+impl SimulatedStore {
+    /// Makes this client share the request counters of `other`.
+    #[must_use]
+    pub fn counting_with(self, other: &Self) -> Self {
+        Self { counters: other.counters.clone(), ..self }
+    }
+
+    /// Simulates one attempt. `apply` executes the request atomically and produces its result.
+    async fn attempt<T>(
+        self,
+        verb: Verb,
+        apply: impl FnOnce(&mut State) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let (latency, attempt_timeout) = {
+            let mut state = self.bucket.lock();
+            let connecting = state.begin(&self.name, verb, now());
+            (connecting + state.draw_latency(verb), state.latency.attempt_timeout)
+        };
+        let mut open = OpenAttempt { store: &self, verb, class: StatusClass::Unanswered };
+        sleep(latency / 2).await;
+        let answer = self.bucket.lock().answer(&self.name, verb, apply);
+        let Some(answer) = answer else {
+            sleep(attempt_timeout).await;
+            return Err(StoreError::late(attempt_timeout));
+        };
+        let class = StatusClass::of_outcome(&answer.result);
+        self.bucket.ledger.attempt(verb, class);
+        if answer.reply_lost {
+            sleep(attempt_timeout).await;
+            return Err(StoreError::late(attempt_timeout));
+        }
+        sleep(latency - latency / 2).await;
+        open.class = class;
+        answer.result
+    }
+}
+
+/// A guard that counts the attempt when it completes or its future is dropped.
+struct OpenAttempt<'a> {
+    store: &'a SimulatedStore,
+    verb: Verb,
+    class: StatusClass,
+}
+
+impl Drop for OpenAttempt<'_> {
+    fn drop(&mut self) {
+        self.store.counters.attempt(self.verb, self.class);
+        self.store.bucket.lock().end(&self.store.name, self.verb);
+    }
+}
+
+impl ObjectStore for SimulatedStore {
+    fn put(&self, put: Put) -> StoreFuture<()> {
+        let store = self.clone();
+        Box::pin(async move {
+            let length = put.length();
+            let (sent, ledger) = (store.counters.clone(), store.bucket.ledger.clone());
+            sent.sent(length);
+            let modified_ms = clock_ms();
+            store
+                .attempt(Verb::Put, move |state| {
+                    let outcome = state.put(put, modified_ms);
+                    if outcome.is_ok() {
+                        ledger.sent(length);
+                    }
+                    outcome
+                })
+                .await
+        })
+    }
+
+    fn get(&self, key: &ObjectKey, range: Range<u64>) -> StoreFuture<Bytes> {
+        assert!(range.start <= range.end, "the range start must not exceed its end");
+        if range.is_empty() {
+            return Box::pin(ready(Ok(Bytes::new())));
+        }
+        let (store, key) = (self.clone(), key.clone());
+        Box::pin(async move {
+            let (received, ledger) = (store.counters.clone(), store.bucket.ledger.clone());
+            let bytes = store
+                .attempt(Verb::Get, move |state| {
+                    let outcome = state.get(&key, range);
+                    if let Ok(bytes) = &outcome {
+                        ledger.received(length(bytes));
+                    }
+                    outcome
+                })
+                .await?;
+            received.received(length(&bytes));
+            Ok(bytes)
+        })
+    }
+
+    fn delete(&self, keys: Vec<ObjectKey>) -> StoreFuture<()> {
+        assert!(keys.len() <= DELETE_KEYS_MAX, "one delete request has at most {DELETE_KEYS_MAX} keys");
+        let store = self.clone();
+        Box::pin(store.attempt(Verb::Delete, move |state| {
+            for key in &keys {
+                state.objects.remove(key);
+            }
+            Ok(())
+        }))
+    }
+
+    fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
+        let (store, prefix, after) = (self.clone(), prefix.to_owned(), after.cloned());
+        Box::pin(store.attempt(Verb::List, move |state| Ok(state.list(&prefix, after.as_ref()))))
+    }
+
+    fn counting(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {
+        Rc::new(Self { counters: self.counters.counting(purpose), ..self.clone() })
+    }
+
+    fn counters(&self) -> StoreCounters {
+        self.counters.clone()
+    }
+}
+
+fn length(bytes: &Bytes) -> u64 {
+    u64::try_from(bytes.len()).expect("usize fits u64")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,210 @@
+//! The state and request handling of a simulated bucket.
+//!
+//! Random values are drawn from the bucket's seed in call order and the caller supplies the time, so a seed replays
+//! exactly.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use sakia_io::Moment;
+use sakia_remote::key::ObjectKey;
+use sakia_remote::limits::{CONNECTION_IDLE_MAX, LIST_NAMES_MAX};
+use sakia_remote::request::{CreateOnly, More, Put};
+
+use super::{Faults, Latency, ListedObject, Listing, Reach, Requests, StoreError, Verb};
+
+/// The extra latency of a stalled attempt.
+const STALL: Duration = Duration::from_secs(1);
+
+pub(super) struct Object {
+    pub(super) bytes: Bytes,
+    pub(super) modified_ms: i64,
+}
+
+/// The bucket's state for one client.
+#[derive(Default)]
+pub(super) struct Client {
+    /// The start time of the client's most recent request.
+    asked_at: Option<Moment>,
+    /// The number of PUTs in flight.
+    puts: usize,
+    /// The peak number of PUTs in flight since this value was last read.
+    puts_max: usize,
+    requests: BTreeMap<Verb, Requests>,
+}
+
+impl Client {
+    pub(super) fn take_puts_max(&mut self) -> usize {
+        std::mem::replace(&mut self.puts_max, self.puts)
+    }
+
+    pub(super) fn requests(&self, verb: Verb) -> Requests {
+        self.requests.get(&verb).copied().unwrap_or_default()
+    }
+}
+
+pub(super) struct State {
+    pub(super) objects: BTreeMap<ObjectKey, Object>,
+    pub(super) clients: BTreeMap<Arc<str>, Client>,
+    pub(super) faults: Faults,
+    pub(super) latency: Latency,
+    random: u64,
+}
+
+pub(super) struct BucketAnswer<T> {
+    pub(super) result: Result<T, StoreError>,
+    pub(super) reply_lost: bool,
+}
+
+/// Returns a copy of `bytes` with one bit flipped.
+fn turn(bytes: &Bytes, bit: u64) -> Bytes {
+    let bit = usize::try_from(bit % (super::length(bytes) * 8)).expect("inside these bytes");
+    let mut turned = BytesMut::from(&bytes[..]);
+    turned[bit / 8] ^= 1 << (bit % 8);
+    turned.freeze()
+}
+
+impl State {
+    pub(super) fn new(seed: u64, latency: Latency) -> Self {
+        let (objects, clients) = (BTreeMap::new(), BTreeMap::new());
+        Self { objects, clients, faults: Faults::default(), latency, random: seed }
+    }
+
+    /// Returns the next random value, using SplitMix64.
+    fn draw(&mut self) -> u64 {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.random;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^ (z >> 31)
+    }
+
+    fn hits(&mut self, per_mille: u32) -> bool {
+        per_mille > 0 && self.draw() % 1000 < u64::from(per_mille)
+    }
+
+    pub(super) fn draw_latency(&mut self, verb: Verb) -> Duration {
+        let usual = if verb == Verb::Put { self.latency.put } else { self.latency.get };
+        // Scale the base latency by a factor between 0.8 and 1.6, expressed in thousandths.
+        let thousandths = u32::try_from(800 + self.draw() % 801).expect("below 1601");
+        let stall = if self.hits(self.faults.stalls_per_mille) { STALL } else { Duration::ZERO };
+        usual * thousandths / 1000 + self.faults.slow + stall
+    }
+
+    /// Records the start of a request and returns the extra latency for connecting, if the client needs a new
+    /// connection.
+    pub(super) fn begin(&mut self, client: &Arc<str>, verb: Verb, now: Moment) -> Duration {
+        let client = self.clients.entry(client.clone()).or_default();
+        if verb == Verb::Put {
+            client.puts += 1;
+            client.puts_max = client.puts_max.max(client.puts);
+        }
+        client.requests.entry(verb).or_default().sent += 1;
+        let before = client.asked_at.replace(now);
+        let is_connected = before.is_some_and(|before| now - before < CONNECTION_IDLE_MAX);
+        if is_connected { Duration::ZERO } else { self.faults.connecting }
+    }
+
+    /// Records the end of a request.
+    pub(super) fn end(&mut self, client: &Arc<str>, verb: Verb) {
+        if let Some(client) = self.clients.get_mut(client).filter(|_| verb == Verb::Put) {
+            client.puts -= 1;
+        }
+    }
+
+    /// Executes a request, subject to injected faults. Returns `None` if the request never reaches the bucket.
+    pub(super) fn answer<T>(
+        &mut self,
+        client: &str,
+        verb: Verb,
+        apply: impl FnOnce(&mut Self) -> Result<T, StoreError>,
+    ) -> Option<BucketAnswer<T>> {
+        if self.faults.reach == Reach::Down || self.faults.cut_clients.contains(client) {
+            return None;
+        }
+        let refused = if self.faults.reach == Reach::Denied {
+            Some(StoreError::Refused { why: "403 AccessDenied".to_owned() })
+        } else if self.hits(self.faults.slow_downs_per_mille) {
+            Some(StoreError::Retry { why: "503 SlowDown".to_owned() })
+        } else {
+            None
+        };
+        if let Some(error) = refused {
+            return Some(BucketAnswer { result: Err(error), reply_lost: false });
+        }
+        let result = apply(self);
+        if let Some(client) = self.clients.get_mut(client) {
+            client.requests.entry(verb).or_default().carried_out += 1;
+        }
+        let reply_lost = verb == Verb::Put && self.loses_put_reply();
+        Some(BucketAnswer { result, reply_lost })
+    }
+
+    fn loses_put_reply(&mut self) -> bool {
+        if self.faults.next_lost_put_replies > 0 {
+            self.faults.next_lost_put_replies -= 1;
+            return true;
+        }
+        self.hits(self.faults.lost_put_replies_per_mille)
+    }
+
+    pub(super) fn put(&mut self, put: Put, modified_ms: i64) -> Result<(), StoreError> {
+        if put.create_only == CreateOnly::Yes {
+            if self.faults.next_conflicts > 0 {
+                self.faults.next_conflicts -= 1;
+                return Err(StoreError::Conflict);
+            }
+            if self.objects.contains_key(&put.key) {
+                return Err(StoreError::Exists);
+            }
+        }
+        // Copy the bytes, as a network would, so that the bucket never shares memory with a writer.
+        let mut bytes = BytesMut::with_capacity(put.parts.iter().map(Bytes::len).sum());
+        for part in &put.parts {
+            bytes.extend_from_slice(part);
+        }
+        self.objects.insert(put.key, Object { bytes: bytes.freeze(), modified_ms });
+        Ok(())
+    }
+
+    pub(super) fn get(&mut self, key: &ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
+        if self.faults.hidden.contains(key) {
+            return Err(StoreError::Missing);
+        }
+        let short = self.hits(self.faults.short_gets_per_mille);
+        let turned = self.hits(self.faults.turned_gets_per_mille).then(|| self.draw());
+        let object = &self.objects.get(key).ok_or(StoreError::Missing)?.bytes;
+        let length = super::length(object);
+        if range.end > length {
+            return Err(StoreError::OutOfRange { asked: range.end, length: Some(length) });
+        }
+        if short {
+            return Err(StoreError::BadReply { why: "one byte short".to_owned() });
+        }
+        let position = |at: u64| usize::try_from(at).expect("inside an object in memory");
+        let asked = object.slice(position(range.start)..position(range.end));
+        Ok(turned.map_or(asked.clone(), |bit| turn(&asked, bit)))
+    }
+
+    pub(super) fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Listing {
+        let from = ObjectKey::new(prefix);
+        let mut names = self
+            .objects
+            .range(from..)
+            .take_while(|(key, _)| key.as_str().starts_with(prefix))
+            .filter(|(key, _)| after.is_none_or(|after| *key > after));
+        let objects: Vec<_> = names
+            .by_ref()
+            .take(LIST_NAMES_MAX)
+            .map(|(key, object)| ListedObject {
+                key: key.clone(),
+                length: super::length(&object.bytes),
+                modified_ms: object.modified_ms,
+            })
+            .collect();
+        Listing { objects, more: if names.next().is_some() { More::Yes } else { More::No } }
+    }
+}

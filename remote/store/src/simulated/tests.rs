@@ -1,0 +1,412 @@
+use sakia_io::sim::World;
+use sakia_remote::request::{CreateOnly, More};
+use sakia_remote::testing::{joined, key, object, range};
+use sakia_remote::wal::frozen::FrozenObject;
+use sakia_remote::wal::get::open_object;
+use sakia_remote::wal::reference::ReferencedObject;
+
+use super::*;
+use crate::hedge::Hedge;
+use crate::probe::{Lack, ProbeError, Probed, probe};
+use crate::retry::RetryPolicy;
+use crate::upload::{Again, Found, Settled, Unsettled, put_settled};
+
+/// Runs `future` in a simulation with `seed`, and returns its output and the simulated time that it took.
+fn run<T: 'static>(seed: u64, future: impl Future<Output = T> + 'static) -> (T, Duration) {
+    let world = World::new(seed);
+    let machine = world.machine("one");
+    let value = world.block_on(&machine, Duration::from_secs(600), future).expect("the future completes");
+    (value, world.now().as_duration())
+}
+
+async fn settle(store: &SimulatedStore, object: &FrozenObject, policy: RetryPolicy) -> Result<Settled, Unsettled> {
+    let hedge = std::cell::RefCell::new(Hedge::new(0));
+    let note = |again| assert_eq!(again, Again::Retried, "hedging is disabled");
+    put_settled(store, object, policy, &hedge, note).await
+}
+
+fn sample(sequence: u64) -> FrozenObject {
+    object(sequence, vec![range(key(1, 0), 0..5, 100), range(key(2, 0), 7..8, 50)])
+}
+
+fn small(name: &str, create_only: CreateOnly) -> Put {
+    Put { key: ObjectKey::new(name), parts: vec![Bytes::from_static(b"ab"), Bytes::from_static(b"cd")], create_only }
+}
+
+#[test]
+fn puts_gets_lists_and_deletes_an_object() {
+    let bucket = SimulatedBucket::new(1);
+    let store = bucket.client("one");
+    let ((), took) = run(1, async move {
+        store.put(small("p/a", CreateOnly::Yes)).await.expect("created");
+        assert_eq!(store.put(small("p/a", CreateOnly::Yes)).await, Err(StoreError::Exists));
+        store.put(small("p/a", CreateOnly::No)).await.expect("replaced");
+        let key = ObjectKey::new("p/a");
+        assert_eq!(store.get(&key, 1..3).await, Ok(Bytes::from_static(b"bc")));
+        let beyond = Err(StoreError::OutOfRange { asked: 5, length: Some(4) });
+        assert_eq!(store.get(&key, 0..5).await, beyond);
+        let page = store.list("p/", None).await.expect("listed");
+        assert_eq!((page.objects.len(), page.objects[0].length, page.more), (1, 4, More::No));
+        store.delete(vec![key.clone(), ObjectKey::new("p/none")]).await.expect("deleted");
+        assert_eq!(store.get(&key, 0..1).await, Err(StoreError::Missing));
+    });
+    assert!(took > Duration::from_millis(15), "{took:?}");
+}
+
+#[test]
+fn corrupt_get_flips_one_bit_without_modifying_object() {
+    let bucket = SimulatedBucket::new(3);
+    let store = bucket.client("one");
+    let (got, _) = run(3, async move {
+        store.put(small("p/a", CreateOnly::Yes)).await.expect("created");
+        store.bucket.change_faults(|faults| faults.turned_gets_per_mille = 1000);
+        let turned = store.get(&ObjectKey::new("p/a"), 0..4).await.expect("the GET succeeds");
+        store.bucket.change_faults(|faults| faults.turned_gets_per_mille = 0);
+        (turned, store.get(&ObjectKey::new("p/a"), 0..4).await.expect("the GET succeeds"))
+    });
+    let differing: u32 = got.0.iter().zip(&got.1).map(|(one, other)| (one ^ other).count_ones()).sum();
+    assert_eq!((differing, &got.1[..]), (1, &b"abcd"[..]));
+}
+
+#[test]
+fn exactly_one_of_eight_racing_creates_wins() {
+    for seed in 0..20 {
+        let bucket = SimulatedBucket::new(seed);
+        let world = World::new(seed);
+        let clients: Vec<_> = (0..8)
+            .map(|number| {
+                let store = bucket.client(&number.to_string());
+                let machine = world.machine(&number.to_string());
+                world.spawn_client(&machine, async move { store.put(small("race", CreateOnly::Yes)).await })
+            })
+            .collect();
+        world
+            .run_until(Duration::from_secs(10), |_| clients.iter().all(|client| client.is_done()))
+            .expect("all clients finish");
+        let results = clients.iter().map(|client| client.take().expect("done"));
+        assert_eq!(results.filter(Result::is_ok).count(), 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn request_is_counted_as_sent_then_executed_before_response_arrives() {
+    let bucket = SimulatedBucket::new(1);
+    let store = bucket.client("one");
+    let world = World::new(1);
+    let putting =
+        world.spawn_client(&world.machine("one"), async move { store.put(small("p/a", CreateOnly::Yes)).await });
+    let puts = || bucket.requests("one", Verb::Put);
+    world.run_until(Duration::from_secs(1), |_| puts().sent == 1).expect("the PUT is sent");
+    assert_eq!((puts().carried_out, bucket.keys().len()), (0, 0));
+    world.run_until(Duration::from_secs(1), |_| puts().carried_out == 1).expect("the PUT is executed");
+    assert_eq!((bucket.keys().len(), putting.is_done()), (1, false));
+    assert_eq!((bucket.requests("one", Verb::Get).sent, bucket.requests("other", Verb::Put).sent), (0, 0));
+}
+
+#[test]
+fn listing_is_paginated() {
+    let bucket = SimulatedBucket::new(1);
+    let store = bucket.client("one");
+    run(1, async move {
+        for number in 0..1500 {
+            bucket.overwrite(&ObjectKey::new(&format!("a/{number:05}")), Bytes::new());
+        }
+        bucket.overwrite(&ObjectKey::new("b/0"), Bytes::new());
+        let first = store.list("a/", None).await.expect("listed");
+        assert_eq!((first.objects.len(), first.more), (1000, More::Yes));
+        let last = first.objects.last().map(|object| object.key.clone());
+        let second = store.list("a/", last.as_ref()).await.expect("listed");
+        assert_eq!((second.objects.len(), second.more), (500, More::No));
+    });
+}
+
+#[test]
+fn uploaded_object_can_be_read_back() {
+    let bucket = SimulatedBucket::new(1);
+    let store = bucket.client("one");
+    let object = sample(1);
+    let frozen = object.clone();
+    let (settled, _) = run(1, async move { settle(&store, &frozen, RetryPolicy::default()).await });
+    assert_eq!(settled, Ok(Settled::Created));
+    let stored = bucket.object(object.key()).expect("the object exists");
+    let reference = object.reference();
+    let referenced = ReferencedObject { object: reference, get_end: reference.object_length, excluded: Vec::new() };
+    assert_eq!(open_object(&referenced, &stored).expect("valid").len(), 2);
+}
+
+#[test]
+fn upload_recovers_from_lost_response_and_conflicts() {
+    let bucket = SimulatedBucket::new(1);
+    bucket.change_faults(|faults| faults.next_lost_put_replies = 1);
+    let store = bucket.client("one");
+    let object = sample(1);
+    let frozen = object.clone();
+    let (settled, _) = run(1, async move { settle(&store, &frozen, RetryPolicy::default()).await });
+    assert_eq!(settled, Ok(Settled::FoundOwn));
+    assert_eq!(bucket.keys(), [object.key().clone()]);
+
+    let bucket = SimulatedBucket::new(1);
+    bucket.change_faults(|faults| faults.next_conflicts = 2);
+    let store = bucket.client("one");
+    let (settled, _) = run(1, async move { settle(&store, &object, RetryPolicy::default()).await });
+    assert_eq!(settled, Ok(Settled::Created));
+    assert_eq!(bucket.ledger().of(Verb::Put, StatusClass::ClientError), 2);
+}
+
+#[test]
+fn one_corrupt_read_does_not_fence_the_writer() {
+    for seed in 0..10 {
+        let bucket = SimulatedBucket::new(seed);
+        bucket.change_faults(|faults| {
+            faults.next_lost_put_replies = 1;
+            faults.turned_gets_per_mille = 1000;
+        });
+        let (store, world) = (bucket.client("one"), World::new(seed));
+        let settling =
+            world.spawn_client(&world.machine("one"), async move { settle(&store, &sample(1), patient()).await });
+        let gets = || bucket.requests("one", Verb::Get).carried_out;
+        world.run_until(Duration::from_secs(60), |_| gets() == 1).expect("the head is read");
+        bucket.change_faults(|faults| faults.turned_gets_per_mille = 0);
+        world.run_until(Duration::from_secs(60), |_| settling.is_done()).expect("the upload completes");
+        assert_eq!(settling.take(), Some(Ok(Settled::FoundOwn)), "seed {seed}");
+    }
+}
+
+#[test]
+fn upload_is_fenced_by_another_writers_object() {
+    let mine = sample(1);
+    let same_name = {
+        // A zombie process of this broker would write the same sequence number and slices with a different object ID.
+        let mut identity = sakia_remote::testing::identity(1);
+        identity.object_id = sakia_protocol::ids::Uuid::from_bytes([0xee; 16]);
+        let plan = sakia_remote::testing::plan(vec![range(key(1, 0), 0..5, 100), range(key(2, 0), 7..8, 50)]);
+        FrozenObject::new(&sakia_remote::testing::space(), identity, plan)
+    };
+    let strangers = [
+        (joined(&same_name), Found::Object(same_name.object_id())),
+        (Bytes::from_static(b"short"), Found::Foreign),
+        (Bytes::from(vec![7; 5000]), Found::Foreign),
+    ];
+    for (bytes, found) in strangers {
+        let bucket = SimulatedBucket::new(1);
+        let (inner, mine) = (bucket.clone(), mine.clone());
+        let (key, stranger) = (mine.key().clone(), bytes.clone());
+        let store = bucket.client("one");
+        let (settled, _) = run(1, async move {
+            inner.overwrite(&key, stranger);
+            settle(&store, &mine, RetryPolicy::default()).await
+        });
+        assert!(matches!(settled, Err(Unsettled::Fenced { found: f, .. }) if f == found), "{found:?}");
+        assert_eq!(bucket.object(&bucket.keys()[0]), Some(bytes));
+    }
+}
+
+#[test]
+fn upload_to_unavailable_bucket_fails_within_deadline() {
+    let bucket = SimulatedBucket::new(1);
+    bucket.change_faults(|faults| faults.reach = Reach::Down);
+    let store = bucket.client("one");
+    let (settled, took) = run(1, async move { settle(&store, &sample(1), RetryPolicy::default()).await });
+    assert!(matches!(settled, Err(Unsettled::GaveUp { .. })), "{settled:?}");
+    assert!(took < Duration::from_secs(8), "{took:?}");
+    assert_eq!(bucket.ledger().attempts(Verb::Put), 0, "the bucket processed no request");
+}
+
+#[test]
+fn partitioned_client_does_not_affect_other_clients() {
+    let bucket = SimulatedBucket::new(1);
+    bucket.change_faults(|faults| {
+        faults.cut_clients.insert("one".to_owned());
+    });
+    let (one, two) = (bucket.client("one"), bucket.client("two"));
+    run(1, async move {
+        assert!(matches!(one.put(small("x", CreateOnly::No)).await, Err(StoreError::Unknown { .. })));
+        two.put(small("x", CreateOnly::No)).await.expect("written");
+        assert_eq!(two.counters().counts().of(Verb::Put, StatusClass::Success), 1);
+        assert_eq!(one.counters().counts().of(Verb::Put, StatusClass::Unanswered), 1);
+    });
+}
+
+#[test]
+fn ledger_count_is_between_client_responses_and_attempts() {
+    for seed in 0..20 {
+        let bucket = SimulatedBucket::new(seed);
+        bucket.change_faults(|faults| {
+            faults.slow_downs_per_mille = 200;
+            faults.lost_put_replies_per_mille = 200;
+            faults.short_gets_per_mille = 200;
+        });
+        let store = bucket.client("one");
+        let counters = store.counters();
+        run(seed, async move {
+            for sequence in 0..20 {
+                let object = sample(sequence);
+                let settled = settle(&store, &object, RetryPolicy { attempts_max: 100, ..patient() }).await;
+                settled.expect("retries overcome the injected faults");
+                for _ in 0..3 {
+                    // Only the request counts matter here, not the result.
+                    let _ = store.get(object.key(), 0..10).await;
+                }
+            }
+        });
+        let (sent, ledger) = (counters.counts(), bucket.ledger());
+        for verb in Verb::ALL {
+            assert!(sent.answered(verb) <= ledger.attempts(verb), "seed {seed} {verb:?}");
+            assert!(ledger.attempts(verb) <= sent.attempts(verb), "seed {seed} {verb:?}");
+        }
+        assert_eq!(bucket.keys().len(), 20, "seed {seed}: each object is stored exactly once");
+    }
+}
+
+fn patient() -> RetryPolicy {
+    RetryPolicy { deadline: Duration::from_secs(500), ..RetryPolicy::default() }
+}
+
+#[test]
+fn same_seed_gives_same_latencies() {
+    let time = |seed| {
+        let store = SimulatedBucket::new(seed).client("one");
+        run(1, async move { settle(&store, &sample(1), RetryPolicy::default()).await }).1
+    };
+    assert_eq!(time(5), time(5));
+    assert_ne!(time(5), time(6));
+}
+
+#[test]
+fn hidden_object_is_not_found_and_corrupt_object_is_detected() {
+    let bucket = SimulatedBucket::new(1);
+    let store = bucket.client("one");
+    let object = sample(1);
+    run(1, async move {
+        settle(&store, &object, RetryPolicy::default()).await.expect("written");
+        let reference = object.reference();
+        let end = u64::from(reference.object_length);
+        let mut bytes = bucket.object(object.key()).expect("the object exists").to_vec();
+        *bytes.last_mut().expect("not empty") ^= 1;
+        bucket.overwrite(object.key(), bytes.into());
+        let got = store.get(object.key(), 0..end).await.expect("read");
+        let referenced = ReferencedObject { object: reference, get_end: reference.object_length, excluded: Vec::new() };
+        assert!(open_object(&referenced, &got).is_err());
+        let key = object.key().clone();
+        bucket.change_faults(|faults| {
+            faults.hidden.insert(key);
+        });
+        assert_eq!(store.get(object.key(), 0..end).await, Err(StoreError::Missing));
+    });
+}
+
+#[test]
+fn probe_measures_latency_and_removes_its_objects() {
+    let bucket = SimulatedBucket::new(1);
+    let store = bucket.client("one");
+    let (probed, _) = run(1, async move { probe(&store, &ObjectKey::new("p/probe")).await });
+    let Probed { trips, lacks } = probed.expect("the bucket is healthy");
+    assert!(trips.put >= Duration::from_millis(4) && trips.get >= Duration::from_millis(3), "{trips:?}");
+    assert_eq!(lacks, []);
+    assert!(bucket.keys().is_empty());
+    let ledger = bucket.ledger();
+    assert_eq!(Verb::ALL.map(|verb| ledger.attempts(verb)), [4, 4, 0, 1, 1]);
+}
+
+#[test]
+fn probe_reports_missing_capabilities_with_advice() {
+    let lacks = |flaw| {
+        let (probed, _) = run(1, async move {
+            let store = Flawed { inner: SimulatedBucket::new(1).client("one"), flaw };
+            probe(&store, &ObjectKey::new("p/probe")).await
+        });
+        probed.expect("the store is available").lacks
+    };
+    assert_eq!(lacks(Flaw::Overwrites), [Lack::CreateOnly]);
+    assert_eq!(lacks(Flaw::LooksFirst), [Lack::AtomicCreate { winners: 2 }]);
+    let told = [
+        (Flaw::WholeObjects, "Range header"),
+        (Flaw::HidesNames, "permission to list"),
+        (Flaw::RefusesList, "permission to list"),
+        (Flaw::KeepsObjects, "permission to delete"),
+        (Flaw::RefusesDelete, "permission to delete"),
+    ];
+    for (flaw, remedy) in told {
+        let lacks = lacks(flaw);
+        let [lack] = &lacks[..] else { panic!("{flaw:?}: {lacks:?}") };
+        assert!(lack.to_string().contains(remedy), "{flaw:?}: {lack}");
+    }
+}
+
+#[test]
+fn probe_of_unavailable_store_fails_without_reporting_capabilities() {
+    let bucket = SimulatedBucket::new(1);
+    bucket.change_faults(|faults| faults.reach = Reach::Down);
+    let store = bucket.client("one");
+    let (probed, _) = run(1, async move { probe(&store, &ObjectKey::new("p/probe")).await });
+    assert!(matches!(probed, Err(ProbeError { step: "put", error: StoreError::Unknown { .. } })), "{probed:?}");
+}
+
+/// A defect that [`Flawed`] adds to the simulated store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Flaw {
+    /// Ignores the create-only condition.
+    Overwrites,
+    /// Checks for the key and then writes it in a separate step, as a proxy over a file system might.
+    LooksFirst,
+    /// Ignores the start of the requested range and reads from the beginning of the object.
+    WholeObjects,
+    /// Returns empty listings.
+    HidesNames,
+    RefusesList,
+    /// Reports success for deletes without deleting anything.
+    KeepsObjects,
+    RefusesDelete,
+}
+
+struct Flawed {
+    inner: SimulatedStore,
+    flaw: Flaw,
+}
+
+fn refused<T: 'static>() -> StoreFuture<T> {
+    Box::pin(std::future::ready(Err(StoreError::Refused { why: "403 AccessDenied".to_owned() })))
+}
+
+impl ObjectStore for Flawed {
+    fn put(&self, put: Put) -> StoreFuture<()> {
+        match self.flaw {
+            Flaw::Overwrites => self.inner.put(Put { create_only: CreateOnly::No, ..put }),
+            Flaw::LooksFirst => {
+                let store = self.inner.clone();
+                Box::pin(async move {
+                    if store.get(&put.key, 0..1).await != Err(StoreError::Missing) {
+                        return Err(StoreError::Exists);
+                    }
+                    store.put(Put { create_only: CreateOnly::No, ..put }).await
+                })
+            }
+            _ => self.inner.put(put),
+        }
+    }
+    fn get(&self, key: &ObjectKey, range: Range<u64>) -> StoreFuture<Bytes> {
+        let range = if self.flaw == Flaw::WholeObjects { 0..range.end - range.start } else { range };
+        self.inner.get(key, range)
+    }
+    fn delete(&self, keys: Vec<ObjectKey>) -> StoreFuture<()> {
+        match self.flaw {
+            Flaw::KeepsObjects => Box::pin(std::future::ready(Ok(()))),
+            Flaw::RefusesDelete => refused(),
+            _ => self.inner.delete(keys),
+        }
+    }
+    fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
+        match self.flaw {
+            Flaw::HidesNames => self.inner.list("nothing", after),
+            Flaw::RefusesList => refused(),
+            _ => self.inner.list(prefix, after),
+        }
+    }
+    fn counting(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {
+        let counters = self.inner.counters.counting(purpose);
+        Rc::new(Self { inner: SimulatedStore { counters, ..self.inner.clone() }, flaw: self.flaw })
+    }
+    fn counters(&self) -> StoreCounters {
+        self.inner.counters()
+    }
+}

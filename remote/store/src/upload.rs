@@ -1,0 +1,164 @@
+//! Uploads a WAL object with a create-only PUT, retrying until the outcome is known (R13).
+//!
+//! Every attempt sends the same bytes and may be hedged. Conflicts (409) and unknown outcomes are retried. If the key
+//! already exists (412), the stored head is read back. An identical head means that an earlier attempt succeeded, and
+//! anything else means that another writer has fenced the stream.
+//!
+//! If the future is dropped, the outcome is unknown and the object may still appear later.
+
+use std::cell::RefCell;
+
+use sakia_io::{now, random_u64, sleep};
+use sakia_protocol::planted::{Planted, is_planted};
+use sakia_remote::request::StoreError;
+use sakia_remote::wal::frozen::FrozenObject;
+use sakia_remote::wal::object::{ObjectId, read_head};
+use sakia_remote::wal::seal::SEAL_LENGTH;
+
+use super::ObjectStore;
+use super::hedge::Hedge;
+use super::hedged::{Sent, hedged};
+use super::retry::{Decision, Retries, RetryPolicy};
+
+/// How a successful upload was confirmed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Settled {
+    /// A PUT returned success.
+    Created,
+    /// The object already existed, created by an earlier or hedged attempt of this upload.
+    FoundOwn,
+}
+
+/// The reason why an upload failed or could not be confirmed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Unsettled {
+    /// Another writer holds the key. The stream has ended and the broker must register again.
+    #[error("fenced: key {key} already contains {found}")]
+    Fenced {
+        /// The key of the object.
+        key: String,
+        /// What the other writer stored under the key.
+        found: Found,
+    },
+    /// The retry policy was exhausted. The object may or may not exist, so its key must never be reused for different
+    /// bytes.
+    #[error("upload outcome is unknown after {attempts} attempts: {last}")]
+    GaveUp {
+        /// The number of failed attempts.
+        attempts: u32,
+        /// The error of the last attempt.
+        last: StoreError,
+    },
+}
+
+/// The object that another writer has stored under the key of an upload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Found {
+    /// A valid WAL object with a different object ID.
+    Object(ObjectId),
+    /// A seal written by the broker that has taken over leadership.
+    Seal,
+    /// Data that is neither a WAL object nor a seal.
+    Foreign,
+}
+
+impl std::fmt::Display for Found {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Object(id) => write!(f, "object {id}"),
+            Self::Seal => f.write_str("a seal written by a new leader"),
+            Self::Foreign => f.write_str("an unrecognized object"),
+        }
+    }
+}
+
+/// The reason for an additional PUT of the same object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Again {
+    /// The previous attempt is slow.
+    Hedged,
+    /// The previous attempt failed.
+    Retried,
+}
+
+/// An existing key decides the upload, because reading the object reveals its owner regardless of the other attempt's
+/// result.
+fn is_taken(error: &StoreError) -> bool {
+    *error == StoreError::Exists
+}
+
+/// Uploads `object`, retrying according to `policy`. Calls `on_resend` for every PUT after the first.
+///
+/// # Errors
+/// [`PutError::Fenced`] if another writer holds the key, or [`PutError::RetriesExhausted`] if the outcome is still
+/// unknown when the policy allows no more retries.
+pub async fn put_settled(
+    store: &dyn ObjectStore,
+    object: &FrozenObject,
+    policy: RetryPolicy,
+    hedge: &RefCell<Hedge>,
+    note_again: impl Fn(Again),
+) -> Result<Settled, Unsettled> {
+    let mut retries = Retries::new(policy, now().as_duration());
+    loop {
+        let request = || {
+            let mut put = object.put();
+            if retries.failed() > 0 && is_planted(Planted::RetryDiffers) {
+                put.parts.pop();
+            }
+            store.put(put)
+        };
+        let (sent, outcome) = hedged(hedge, request, is_taken).await;
+        if sent == Sent::Twice {
+            note_again(Again::Hedged);
+        }
+        let outcome = match outcome {
+            Ok(()) => return Ok(Settled::Created),
+            Err(StoreError::Exists) => whose(store, object).await,
+            Err(error) => Err(error),
+        };
+        match outcome {
+            Ok(Owner::Own) => return Ok(Settled::FoundOwn),
+            Ok(Owner::Other(found)) => return Err(Unsettled::Fenced { key: object.key().to_string(), found }),
+            Err(error) => match retries.decide(&error, now().as_duration(), random_u64()) {
+                Decision::After(wait) => {
+                    sleep(wait).await;
+                    note_again(Again::Retried);
+                }
+                Decision::GiveUp => return Err(Unsettled::GaveUp { attempts: retries.failed(), last: error }),
+            },
+        }
+    }
+}
+
+enum Owner {
+    Own,
+    Other(Found),
+}
+
+/// Reads the head stored under the object's key to determine who wrote it. An error means that the owner is still
+/// unknown.
+async fn whose(store: &dyn ObjectStore, object: &FrozenObject) -> Result<Owner, StoreError> {
+    let read = || store.get(object.key(), 0..u64::from(object.reference().head_length()));
+    let found = match read().await {
+        // Read once more, so that corruption in transit does not end the stream.
+        Ok(bytes) if read_head(&bytes).is_err() => read().await,
+        found => found,
+    };
+    match found {
+        // The head contains the random object ID and the length, so an identical head identifies our object.
+        Ok(bytes) if bytes == *object.head() => Ok(Owner::Own),
+        Ok(bytes) => {
+            let found = read_head(&bytes).map_or(Found::Foreign, |head| Found::Object(head.object_id()));
+            Ok(Owner::Other(found))
+        }
+        // The stored object is shorter than our head, so it cannot be ours.
+        Err(StoreError::OutOfRange { length: Some(SEAL_LENGTH), .. }) => Ok(Owner::Other(Found::Seal)),
+        Err(StoreError::OutOfRange { .. }) => Ok(Owner::Other(Found::Foreign)),
+        // The object was deleted between the PUT and the GET. The next PUT will create it.
+        Err(StoreError::Missing) => {
+            Err(StoreError::Retry { why: "object was deleted after a 412 response".to_owned() })
+        }
+        Err(error) => Err(error),
+    }
+}
