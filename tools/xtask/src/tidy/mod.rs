@@ -1,13 +1,56 @@
-//! What must hold for the repository and no compiler checks. Each broken claim is one line.
-//!
-//! `edges`: which crate may use which. `sources`: what may be named where, `unsafe`, headers, left-overs.
+//! Checks rules about the repository that the compiler does not enforce. Each violation is reported as one line.
 
-mod edges;
+mod crates;
+mod modules;
 mod sources;
 
-/// All claims that do not hold.
-pub(crate) fn run() -> Vec<String> {
-    let mut broken = edges::broken();
-    broken.extend(sources::broken());
-    broken
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+pub(crate) use crates::CRATES;
+
+use crate::steps::root;
+
+/// The directories that contain Rust sources.
+const SOURCE_DIRS: &[&str] = &["protocol", "metrics", "remote", "engine", "tools", "benches", "perf"];
+
+pub(crate) fn violations() -> Vec<String> {
+    let mut violations = crates::violations();
+    let mut files = Vec::new();
+    for dir in SOURCE_DIRS {
+        if let Err(error) = find_sources(&root().join(dir), &mut files) {
+            violations.push(format!("{dir}: {error}"));
+        }
+    }
+    files.sort_unstable();
+    for file in files {
+        let path = file.strip_prefix(root()).expect("the file is below the root").display().to_string();
+        match fs::read_to_string(&file) {
+            // These files spell out the patterns that they look for.
+            Ok(_) if path.starts_with("tools/xtask/src/tidy/") => {}
+            Ok(text) => {
+                violations.extend(sources::violations(&path, &text));
+                violations.extend(modules::violations(&path, &text));
+            }
+            Err(error) => violations.push(format!("{path}: {error}")),
+        }
+    }
+    violations
+}
+
+fn find_sources(dir: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            find_sources(&path, files)?;
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.push(path);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the lines of a source file without their comments, numbered from 1.
+fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..).zip(text.lines().map(|line| line.split("//").next().unwrap_or_default()))
 }

@@ -1,104 +1,71 @@
-//! Claims over the text of our sources: words that are named in one place only, `unsafe`, headers, left-overs, names.
+//! Checks single source files: restricted code, module documentation, file names and struct sizes.
 
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+use super::code_lines;
 
-use crate::steps::root;
-
-/// Folders with sources.
-const FOLDERS: &[&str] = &["protocol", "metrics", "remote", "engine", "tools", "benches", "perf"];
-
-/// A piece of code that may stand only below some paths.
-struct Word {
-    text: &'static str,
-    allowed: &'static [&'static str],
-}
-
-const WORDS: &[Word] = &[
-    Word { text: "io_uring::", allowed: &["engine/io/"] },
-    Word { text: "openraft::", allowed: &["engine/controller/"] },
-    Word { text: "openraft_rt::", allowed: &["engine/controller/"] },
-    Word {
-        text: "tokio::sync",
-        allowed: &["engine/controller/", "remote/src/store/", "remote/tests/", "tools/bucket/"],
-    },
-    Word { text: "tokio::", allowed: &["engine/controller/", "remote/src/store/", "remote/tests/", "tools/bucket/"] },
-    Word { text: "tokio::runtime", allowed: &["remote/src/store/", "remote/tests/", "tools/bucket/"] },
-    Word { text: "tokio::spawn", allowed: &["remote/src/store/", "remote/tests/", "tools/bucket/"] },
-    Word { text: "kafka_protocol::", allowed: &["protocol/oracle/"] },
-    Word { text: "unsafe {", allowed: UNSAFE },
-    Word { text: "unsafe impl", allowed: UNSAFE },
-    Word { text: "unsafe fn", allowed: UNSAFE },
-    Word { text: "todo!(", allowed: &[] },
-    Word { text: "unimplemented!(", allowed: &[] },
-    Word { text: "dbg!(", allowed: &[] },
+/// Code patterns, each with the paths below which it may appear.
+const RESTRICTED: &[(&str, &[&str])] = &[
+    ("io_uring::", &["engine/io/"]),
+    ("openraft::", &["engine/controller/"]),
+    ("openraft_rt::", &["engine/controller/"]),
+    ("tokio::", &["engine/controller/", "remote/store/", "tools/bucket/"]),
+    ("tokio::runtime", &["remote/store/", "tools/bucket/"]),
+    ("tokio::spawn", &["remote/store/", "tools/bucket/"]),
+    ("kafka_protocol::", &["protocol/oracle/"]),
+    ("unsafe {", UNSAFE_PATHS),
+    ("unsafe impl", UNSAFE_PATHS),
+    ("unsafe fn", UNSAFE_PATHS),
+    ("todo!(", &[]),
+    ("unimplemented!(", &[]),
+    ("dbg!(", &[]),
 ];
 
-const UNSAFE: &[&str] = &["engine/io/src/memory", "engine/io/src/uring/", "protocol/oracle/tests/hostile.rs"];
+const UNSAFE_PATHS: &[&str] = &["engine/io/src/memory", "engine/io/src/uring/", "protocol/oracle/tests/hostile.rs"];
 
-/// Names that admit everything.
-const VAGUE: &[&str] = &["util", "utils", "common", "helper", "misc", "types", "base"];
+/// File and directory names that do not say what they contain.
+const VAGUE_NAMES: &[&str] = &["util", "utils", "common", "helper", "misc", "types", "base"];
 
-pub(crate) fn broken() -> Vec<String> {
-    let mut files = Vec::new();
-    for folder in FOLDERS {
-        if let Err(error) = collect(&root().join(folder), &mut files) {
-            return vec![format!("{folder}: {error}")];
-        }
-    }
-    files.sort_unstable();
-    let mut broken = Vec::new();
-    for file in files {
-        let path = file.strip_prefix(root()).expect("collected below the root").display().to_string();
-        match fs::read_to_string(&file) {
-            Ok(text) => broken.extend(broken_in(&path, &text)),
-            Err(error) => broken.push(format!("{path}: {error}")),
-        }
-    }
-    broken
-}
+/// A struct with more fields than this should be several types. Configuration, metrics and generated Kafka messages are
+/// exempt.
+const STRUCT_FIELDS_MAX: usize = 20;
 
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            collect(&path, files)?;
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            files.push(path);
-        }
-    }
-    Ok(())
-}
-
-fn broken_in(path: &str, text: &str) -> Vec<String> {
-    let mut broken = Vec::new();
-    // The table above names what it looks for.
-    if path.ends_with("tidy/sources.rs") {
-        return broken;
-    }
-    // Tests below a file of code belong to its header.
+pub(super) fn violations(path: &str, text: &str) -> Vec<String> {
+    let mut violations = Vec::new();
     if !path.ends_with("/tests.rs") && !text.starts_with("//!") {
-        broken.push(format!("{path}: does not open with what it is (`//!`)"));
+        violations.push(format!("{path}: the file must begin with module documentation (`//!`)"));
     }
-    for part in path.split('/') {
-        if VAGUE.contains(&part.trim_end_matches(".rs")) {
-            broken.push(format!("{path}: `{part}` admits everything; name the subject"));
-        }
+    for name in path.split('/').filter(|part| VAGUE_NAMES.contains(&part.trim_end_matches(".rs"))) {
+        violations.push(format!("{path}: `{name}` is too vague; name the file or directory after its subject"));
     }
-    for (number, line) in text.lines().enumerate() {
-        let code = code_of(line);
-        for word in WORDS.iter().filter(|word| code.contains(word.text)) {
-            if !word.allowed.iter().any(|allowed| path.starts_with(allowed)) {
-                broken.push(format!("{path}:{}: `{}` does not belong here", number + 1, word.text.trim()));
+    for (number, code) in code_lines(text) {
+        for (pattern, allowed) in RESTRICTED {
+            if code.contains(pattern) && !allowed.iter().any(|allowed| path.starts_with(allowed)) {
+                violations.push(format!("{path}:{number}: `{pattern}` is not allowed here"));
             }
         }
     }
-    broken
+    if !path.starts_with("protocol/src/messages/") {
+        for (name, fields) in struct_sizes(text) {
+            if fields > STRUCT_FIELDS_MAX && !name.ends_with("Config") && !name.ends_with("Metrics") {
+                violations.push(format!("{path}: `{name}` has {fields} fields; the limit is {STRUCT_FIELDS_MAX}"));
+            }
+        }
+    }
+    violations
 }
 
-/// The line without its comment.
-fn code_of(line: &str) -> &str {
-    line.split("//").next().unwrap_or_default()
+/// Returns the name and number of fields of each top-level struct in a file that rustfmt has formatted.
+fn struct_sizes(text: &str) -> Vec<(&str, usize)> {
+    let mut sizes = Vec::new();
+    let mut lines = code_lines(text).map(|(_, code)| code);
+    while let Some(line) = lines.next() {
+        let Some((_, rest)) = line.split_once("struct ").filter(|_| !line.starts_with(' ') && line.ends_with('{')) else {
+            continue;
+        };
+        let name = rest.split([' ', '<']).next().unwrap_or_default();
+        let is_field = |line: &&str| line.strip_prefix("    ").is_some_and(|rest| rest.starts_with(char::is_lowercase));
+        sizes.push((name, lines.by_ref().take_while(|line| *line != "}").filter(is_field).count()));
+    }
+    sizes
 }
 
 #[cfg(test)]
@@ -106,22 +73,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_found_in_code_and_not_in_comments() {
-        let text = "//! What.\nuse openraft::Raft; // fine\n// openraft::Raft\n";
-        assert_eq!(broken_in("engine/src/a.rs", text), ["engine/src/a.rs:2: `openraft::` does not belong here"]);
-        assert!(broken_in("engine/controller/src/a.rs", text).is_empty());
+    fn restricted_code_is_reported_outside_comments() {
+        let text = "//! Docs.\nuse openraft::Raft; // fine\n// openraft::Raft\n";
+        assert_eq!(violations("engine/src/a.rs", text), ["engine/src/a.rs:2: `openraft::` is not allowed here"]);
+        assert!(violations("engine/controller/src/a.rs", text).is_empty());
     }
 
     #[test]
-    fn a_missing_header_and_a_vague_name_are_found() {
-        assert_eq!(broken_in("engine/src/util/a.rs", "fn a() {}\n").len(), 2);
-        assert!(broken_in("engine/src/a/tests.rs", "fn a() {}\n").is_empty());
+    fn missing_documentation_and_vague_names_are_reported() {
+        assert_eq!(violations("engine/src/util/a.rs", "fn a() {}\n").len(), 2);
+        assert!(violations("engine/src/a/tests.rs", "fn a() {}\n").is_empty());
     }
 
     #[test]
-    fn unsafe_has_its_places() {
-        let text = "//! What.\nlet x = unsafe { y };\n";
-        assert_eq!(broken_in("engine/src/a.rs", text).len(), 1);
-        assert!(broken_in("engine/io/src/memory.rs", text).is_empty());
+    fn unsafe_code_is_confined() {
+        let text = "//! Docs.\nlet x = unsafe { y };\n";
+        assert_eq!(violations("engine/src/a.rs", text).len(), 1);
+        assert!(violations("engine/io/src/memory.rs", text).is_empty());
+    }
+
+    #[test]
+    fn oversized_structs_are_reported() {
+        let source = |name, fields| format!("//! Docs.\npub struct {name} {{\n{}}}\n", "    /// A.\n    a: u8,\n".repeat(fields));
+        assert!(violations("engine/src/a.rs", &source("Broker", 20)).is_empty());
+        assert_eq!(violations("engine/src/a.rs", &source("Broker", 21)).len(), 1);
+        assert!(violations("engine/src/a.rs", &source("BrokerConfig", 21)).is_empty());
     }
 }

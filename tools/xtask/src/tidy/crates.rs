@@ -1,0 +1,143 @@
+//! Checks the dependencies of the workspace's crates. ARCHITECTURE.md explains the layers.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use crate::steps::{cargo, root};
+
+/// Each crate of the workspace, with the crates directly below it. A crate may use everything that is reachable from
+/// its entry. The crates that perform no I/O cannot reach `sakia-io`.
+pub(crate) const CRATES: &[(&str, &[&str])] = &[
+    ("sakia-metrics", &[]),
+    ("sakia-protocol", &["sakia-metrics"]),
+    ("sakia-io", &["sakia-metrics"]),
+    // No I/O.
+    ("sakia-remote", &["sakia-protocol"]),
+    ("sakia-metadata", &["sakia-protocol"]),
+    ("sakia-coordinator", &["sakia-protocol"]),
+    ("sakia-config", &["sakia-metadata", "sakia-remote"]),
+    ("sakia-replication", &["sakia-metadata", "sakia-remote"]),
+    // I/O.
+    ("sakia-log", &["sakia-io", "sakia-protocol"]),
+    ("sakia-network", &["sakia-io", "sakia-protocol"]),
+    ("sakia-store", &["sakia-io", "sakia-remote"]),
+    ("sakia-controller", &["sakia-config", "sakia-network"]),
+    ("sakia-engine", &["sakia-controller", "sakia-coordinator", "sakia-log", "sakia-replication", "sakia-store"]),
+    // Tools.
+    ("sakia-codegen", &[]),
+    ("sakia-protocol-oracle", &["sakia-codegen", "sakia-protocol"]),
+    ("sakia-bench", &["sakia-engine"]),
+    ("sakia-benches", &["sakia-engine"]),
+    ("sakia-bucket", &["sakia-store"]),
+    ("sakia", &["sakia-bucket", "sakia-engine"]),
+    ("sakia-perf", &["sakia-bench", "sakia-bucket"]),
+    ("xtask", &[]),
+];
+
+/// Third-party crates that only the listed crates may use.
+const CONFINED: &[(&str, &[&str])] = &[
+    ("io-uring", &["sakia-io"]),
+    ("async-task", &["sakia-io"]),
+    ("openraft", &["sakia-controller"]),
+    ("openraft-rt", &["sakia-controller"]),
+    ("openraft-macros", &["sakia-controller"]),
+    ("tokio", &["sakia-store", "sakia-bucket", "sakia-controller"]),
+    ("aws-sdk-s3", &["sakia-store"]),
+    ("object_store", &["sakia-store"]),
+    ("s3s", &["sakia-bucket"]),
+    ("kafka-protocol", &["sakia-protocol-oracle"]),
+];
+
+/// Crates that need CMake or a C cryptography library. A build must need only Rust and a C compiler.
+const BANNED: &[&str] = &["cmake", "aws-lc-sys", "aws-lc-rs", "openssl-sys"];
+
+pub(super) fn violations() -> Vec<String> {
+    let tree = |args: &[&str]| cargo(["tree", "--workspace", "--quiet", "--locked"]).args(args).output();
+    let direct = tree(&["--edges", "normal,build", "--depth", "1", "--prefix", "depth", "--no-dedupe"]);
+    match (direct, tree(&["--edges", "all", "--prefix", "none"])) {
+        (Ok(direct), Ok(all)) => [forbidden_edges(&direct), banned_crates(&all), undocumented_crates()].concat(),
+        (Err(error), _) | (_, Err(error)) => vec![format!("cargo tree failed: {error}")],
+    }
+}
+
+/// Checks the output of `cargo tree --prefix depth`, where each line is a depth followed by a crate name.
+fn forbidden_edges(tree: &str) -> Vec<String> {
+    let mut violations = Vec::new();
+    let mut dependent = "";
+    for line in tree.lines() {
+        let Some(name) = line.get(1..).and_then(|rest| rest.split(' ').next()) else { continue };
+        if line.starts_with('0') {
+            dependent = name;
+            if crates_below(name).is_none() {
+                violations.push(format!("{name}: add the crate to tools/xtask/src/tidy/crates.rs"));
+            }
+        } else if !is_allowed(dependent, name) {
+            violations.push(format!("{dependent} must not depend on {name}"));
+        }
+    }
+    violations
+}
+
+/// Returns `None` for a third-party crate.
+fn crates_below(name: &str) -> Option<&'static [&'static str]> {
+    CRATES.iter().find(|(known, _)| *known == name).map(|(_, below)| *below)
+}
+
+fn is_allowed(dependent: &str, dependency: &str) -> bool {
+    match CONFINED.iter().find(|(name, _)| *name == dependency) {
+        Some((_, dependents)) => dependents.contains(&dependent),
+        None => crates_below(dependency).is_none() || is_reachable(dependent, dependency),
+    }
+}
+
+fn is_reachable(from: &str, to: &str) -> bool {
+    crates_below(from).unwrap_or_default().iter().any(|below| *below == to || is_reachable(below, to))
+}
+
+fn banned_crates(tree: &str) -> Vec<String> {
+    let names: BTreeSet<&str> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
+    BANNED.iter().filter(|name| names.contains(*name)).map(|name| format!("{name} is in the dependency tree")).collect()
+}
+
+/// Checks that docs/DEPENDENCIES.md mentions every third-party crate in `[workspace.dependencies]`.
+fn undocumented_crates() -> Vec<String> {
+    let read = |file: &str| fs::read_to_string(root().join(file)).unwrap_or_default();
+    let (manifest, page) = (read("Cargo.toml"), read("docs/DEPENDENCIES.md"));
+    let table = manifest.split("[workspace.dependencies]").nth(1).unwrap_or_default();
+    let table = table.split("\n[").next().unwrap_or_default();
+    let names = table.lines().filter_map(|line| line.split_once(" = ")).map(|(name, _)| name.trim());
+    names
+        .filter(|name| !name.starts_with('#') && !name.starts_with("sakia-") && !page.contains(&format!("`{name}`")))
+        .map(|name| format!("{name} has no entry in docs/DEPENDENCIES.md"))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upward_edge_is_reported() {
+        let tree = "0sakia-io v0 (/x)\n1bytes v1\n1sakia-engine v0 (/y)\n\n0sakia-engine v0 (/y)\n1sakia-io v0 (/x)\n";
+        assert_eq!(forbidden_edges(tree), ["sakia-io must not depend on sakia-engine"]);
+    }
+
+    #[test]
+    fn crates_without_io_cannot_reach_the_runtime() {
+        for name in ["protocol", "remote", "metadata", "coordinator", "config", "replication"] {
+            assert!(!is_allowed(&format!("sakia-{name}"), "sakia-io"), "{name}");
+        }
+    }
+
+    #[test]
+    fn confined_crates_are_allowed_only_where_listed() {
+        assert!(!is_allowed("sakia-engine", "tokio") && is_allowed("sakia-store", "tokio"));
+        assert!(!is_allowed("sakia-engine", "io-uring") && is_allowed("sakia-io", "io-uring"));
+        assert!(is_allowed("sakia-engine", "bytes"));
+    }
+
+    #[test]
+    fn an_unlisted_crate_is_reported() {
+        assert_eq!(forbidden_edges("0unlisted v0.1.0 (/x)\n").len(), 1);
+    }
+}
