@@ -1,16 +1,33 @@
-//! The broker: connections, shards, partitions, the object path, the control shard.
+//! The Sakia broker.
 //!
-//! Path of a batch: `connection` → `api::produce` → `shard` → `log` → (`combiner` → bucket) → `fetcher` of a follower →
-//! its `shard` → `replication` (high watermark) → the answer. ARCHITECTURE.md draws it.
+//! A broker runs one thread per shard, a control thread and, if the remote WAL is enabled, a combiner thread. Each
+//! partition belongs to one shard, and threads communicate only through bounded mailboxes.
+//!
+//! The modules form layers, and a module depends only on its own layer and on those below it:
+//!
+//! | layer | modules | responsibility |
+//! | --- | --- | --- |
+//! | 5 | `server` | threads, wiring, shutdown and HTTP |
+//! | 4 | `api` | one handler per Kafka request |
+//! | 3 | `remote_wal`, `tiered_storage`, `replica_fetcher`, `coordinators` | the services of a shard |
+//! | 2 | `replica_manager`, `cluster` | a shard's partitions; the broker's session with the controller |
+//! | 1 | `partition` | one replica: its log, role and delayed operations |
+//! | 0 | `placement`, `metrics` | the assignment of partitions to shards; shared metric helpers |
+//!
+//! A lower layer reaches a higher one only through a queue or a trait that it owns.
+//!
+//! A produced batch goes from `api::produce` through `replica_manager` and `partition` into the log. `remote_wal`
+//! uploads it, and a follower's `replica_fetcher` learns from the leader which object to download. Once the in-sync
+//! followers have written the batch, the high watermark advances and the leader responds. See `ARCHITECTURE.md`.
 
-pub mod api;
+mod api;
 pub mod cluster;
-pub mod coordinators;
-pub mod metrics;
+mod coordinators;
+mod metrics;
 pub mod partition;
-pub mod placement;
+mod placement;
 pub mod remote_wal;
-pub mod replica_fetcher;
-pub mod replica_manager;
+mod replica_fetcher;
+mod replica_manager;
 pub mod server;
 pub mod tiered_storage;

@@ -36,7 +36,7 @@ use crate::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// Of a shard's part of `CONSUMER_ANSWER_BYTES`, the least: brokers with many shards hold somewhat more.
-pub const CONSUMER_ANSWER_BYTES_PER_SHARD_MIN: usize = 32 << 20;
+pub(super) const CONSUMER_ANSWER_BYTES_PER_SHARD_MIN: usize = 32 << 20;
 
 /// A fetch that gets less than it asked for gets at least this much, or waits.
 const FETCH_SHARE_MIN: usize = 256 << 10;
@@ -46,7 +46,7 @@ const _: () = assert!(FETCH_SHARE_MIN <= CONSUMER_ANSWER_BYTES_PER_SHARD_MIN / 4
 /// such bound: it sends from the page cache and holds nothing. The less is left, the less a fetch gets; with nothing left it
 /// waits, no longer than the client wants to, and then gets one batch: a healthy client behind slow ones still gets on.
 /// So what is held stays below this and one batch per connection.
-pub const CONSUMER_ANSWER_BYTES: usize = 256 << 20;
+pub(super) const CONSUMER_ANSWER_BYTES: usize = 256 << 20;
 
 /// Record bytes in the answer to a consumer, whatever it asks for, and one batch (Kafka's default of `fetch.max.bytes`).
 const FETCH_BYTES_MAX: usize = 55 << 20;

@@ -13,7 +13,7 @@ mod describe_configs;
 mod describe_log_dirs;
 mod describe_topic_partitions;
 mod errors;
-pub(crate) mod fetch;
+mod fetch;
 mod find_coordinator;
 mod forward;
 mod groups;

@@ -6,7 +6,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionKey};
 use sakia_remote::ReferencedObject;
 
 use crate::placement::ShardId;
-use crate::replica_fetcher::Place;
+use crate::replica_fetcher::DownloadPermit;
 
 /// Writing a slice of this size takes a follower longer than another fetch, so other partitions do not wait for it.
 pub const LONG_SLICE_BYTES: u64 = 64 << 10;
@@ -18,7 +18,7 @@ pub struct WantedObject {
     /// Sorted by partition.
     pub wanted: Arc<[WantedSlice]>,
     /// Counts the download against the fetcher's budget until it is dropped.
-    pub place: Place,
+    pub place: DownloadPermit,
 }
 
 impl WantedObject {

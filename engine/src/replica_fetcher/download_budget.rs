@@ -29,12 +29,12 @@ struct Shared {
 pub(crate) struct DownloadBudget(Arc<Shared>);
 
 /// Counts one download against the budget until it is dropped.
-pub struct Place {
+pub struct DownloadPermit {
     budget: DownloadBudget,
     bytes: Cell<u64>,
 }
 
-impl Place {
+impl DownloadPermit {
     /// Raises the permit to `bytes`, which is needed when the object turns out to be compressed.
     pub(crate) fn grow_to(&self, bytes: u64) {
         let before = self.bytes.replace(bytes.max(self.bytes.get()));
@@ -44,9 +44,9 @@ impl Place {
 
 impl DownloadBudget {
     /// Counts a download of `bytes` against the budget without waiting.
-    pub(crate) fn acquire(&self, bytes: u64) -> Place {
+    pub(crate) fn acquire(&self, bytes: u64) -> DownloadPermit {
         self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Place { budget: self.clone(), bytes: Cell::new(bytes) }
+        DownloadPermit { budget: self.clone(), bytes: Cell::new(bytes) }
     }
 
     /// Waits until the downloads in flight are below the limit, or for at most [`MAX_WAIT`].
@@ -61,7 +61,7 @@ impl DownloadBudget {
     }
 }
 
-impl Drop for Place {
+impl Drop for DownloadPermit {
     fn drop(&mut self) {
         self.budget.0.bytes.fetch_sub(self.bytes.get(), Ordering::Relaxed);
         self.budget.0.freed.raise();

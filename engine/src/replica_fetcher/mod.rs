@@ -26,7 +26,7 @@ use crate::partition::messages::{FetcherMessage, FetcherUpdate, Followed};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use download::WantedObject;
 use download_budget::DownloadBudget;
-pub use download_budget::Place;
+pub use download_budget::DownloadPermit;
 
 /// Runs the replica fetchers of one shard, one per leader broker.
 pub struct ReplicaFetcherManager {

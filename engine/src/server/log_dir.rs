@@ -26,7 +26,7 @@ use tracing::{error, warn};
 
 use super::error::ServerError;
 use super::log_dir_identity;
-use crate::cluster as broker;
+use crate::cluster;
 use crate::replica_manager::FolderState;
 use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
 use crate::server::SHUTDOWN_TIMEOUT;
@@ -88,7 +88,7 @@ impl LogDir {
             return Ok(());
         }
         // A process that never registered has changed nothing, so the previous marker's epoch is still valid.
-        broker::leave_clean_stop(self.folder.path(), epoch.or(self.previous_epoch())).await
+        cluster::leave_clean_stop(self.folder.path(), epoch.or(self.previous_epoch())).await
     }
 
     async fn write_checkpoints(&self, state: &ShardCheckpoint) -> io::Result<()> {

@@ -12,6 +12,8 @@
 //! The marker is removed before anything is written, and is written again only after every log is closed. After a fatal
 //! error all threads stop immediately.
 
+mod broker;
+mod controller;
 mod error;
 pub mod http;
 mod log_dir;
@@ -24,43 +26,30 @@ mod shard;
 mod shard_tests;
 mod threads;
 
-use std::cell::RefCell;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use sakia_config::{Listener, Settings};
-use sakia_controller::server::ControllerProcess;
-use sakia_controller::{Controller, server as controller};
-use sakia_io::sync::select::{Either, either};
-use sakia_io::{Class, Receiver, Reply, ShardHandle, ShardSpec, Signal, Spawner, mailbox, oneshot, spawn, timeout};
-use sakia_log::checkpoint::FolderRole;
-use sakia_log::folder::DataFolder;
+use sakia_io::{ShardHandle, ShardSpec, Signal, Spawner};
 use sakia_metrics::Registry;
 use sakia_store::ObjectStore;
-use tracing::{error, info, warn};
+use tracing::{error, info};
 
 use self::error::ServerError;
-use crate::cluster as broker;
-use crate::cluster::messages::ControlMessage;
 use crate::cluster::store_capabilities::Confirming;
-use crate::cluster::{BrokerControl, hand_over};
-use crate::partition::bucket_state::BucketState;
-use crate::remote_wal::messages::CombinerMessage;
+use crate::server::broker::run_broker;
+use crate::server::controller::run_controller;
 use crate::server::http::StatusPage;
-use crate::server::log_dir::MAX_CHECKPOINT_REQUESTS;
-use crate::server::metrics::BrokerMetrics;
-use crate::tiered_storage::{SharedTier, TierStore};
-use log_dir::LogDir;
-use mailboxes::{Mailboxes, ShardMessage};
-use threads::{CombinerResources, ShardResources, ThreadHandles, Threads, halt, stop_combiner, stop_shards};
+use crate::tiered_storage::TierStore;
+use threads::ThreadHandles;
 
 /// How long each step of a clean shutdown may take. After that the process exits anyway, and the next start recovers
 /// the logs.
-pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 const _: () = assert!(crate::cluster::SHUTDOWN_MAX.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
 
 /// Creates the object stores on the combiner's thread, indexed by bucket number. The stores share their metrics.
@@ -178,7 +167,7 @@ pub fn start_broker(start: BrokerStart) -> io::Result<Running> {
 pub fn start_controller(start: ControllerStart) -> io::Result<Running> {
     let stop = Signal::new();
     let failed = Arc::new(AtomicBool::new(false));
-    let ended = failed.clone();
+    let has_failed = failed.clone();
     let stopping = stop.clone();
     let spec = ShardSpec { name: "control".to_owned(), cpu: None };
     let spawner = start.spawner.clone();
@@ -190,7 +179,7 @@ pub fn start_controller(start: ControllerStart) -> io::Result<Running> {
                     Ok(()) => info!("stopped"),
                     Err(error) => {
                         error!("{error}");
-                        ended.store(true, Ordering::Release);
+                        has_failed.store(true, Ordering::Release);
                     }
                 }
             })
@@ -199,157 +188,9 @@ pub fn start_controller(start: ControllerStart) -> io::Result<Running> {
     Ok(Running { stop, failed, control, others: Arc::default() })
 }
 
-async fn run_controller(start: ControllerStart, stop: Signal) -> Result<(), ServerError> {
-    let identity = log_dir_identity::check(&start.settings, FolderRole::Controller).await?;
-    let _lock = log_dir::lock(&start.settings.folder).await?;
-    let opened: Rc<RefCell<Option<Controller>>> = Rc::default();
-    if let Some((host, port)) = start.settings.http.clone() {
-        let status: Rc<dyn Fn() -> StatusPage> = {
-            let (settings, opened) = (start.settings.clone(), opened.clone());
-            Rc::new(move || StatusPage::of_controller(&settings, opened.borrow().as_ref()))
-        };
-        serve_http(&host, port, start.registry.clone(), status)?;
-    }
-    if identity.is_none() {
-        spawn(Class::Background, log_dir_identity::write_controller_identity(start.settings.clone(), opened.clone()))
-            .detach();
-    }
-    controller::run(ControllerProcess { settings: start.settings, registry: start.registry, opened, stop })
-        .await
-        .map_err(ServerError::Controller)
-}
-
-async fn run_broker(start: BrokerStart, stop: Signal, handles: ThreadHandles) -> Result<(), ServerError> {
-    let BrokerStart { settings, spawner, store, registry, prefix, confirming, tier } = start;
-    let log_dir = LogDir::open(&settings).await?;
-    let listen = socket_addresses(&settings.listeners)?;
-    let (mailboxes, inboxes) = Mailboxes::new(settings.shards, store.is_some());
-    let (checkpoint, checkpoints) = mailbox::<Reply<()>>(MAX_CHECKPOINT_REQUESTS);
-    let applied: Arc<[Arc<AtomicI64>]> = (0..settings.shards).map(|_| Arc::new(AtomicI64::new(-1))).collect();
-    let metadata_index = Arc::new(AtomicI64::new(-1));
-    let failure = Signal::new();
-    let control = BrokerControl {
-        settings: settings.clone(),
-        inbox: inboxes.control,
-        shards: mailboxes.to_shards(ShardMessage::Cluster),
-        combiner: mailboxes.to_combiner(CombinerMessage::Cluster),
-        applied: applied.clone(),
-        metadata_index: metadata_index.clone(),
-        folder: settings.folder.clone(),
-        directory: log_dir.directory,
-        cluster_id: log_dir.cluster_id.clone(),
-        previous_broker_epoch: log_dir.previous_epoch(),
-        boot_id: log_dir.boot_id(),
-        unclean_from: log_dir.state.unclean_from.clone(),
-        failure: failure.clone(),
-        confirming,
-        image: Rc::default(),
-    };
-    let metrics = Arc::new(BrokerMetrics::new(&registry));
-    let tier = tier.map(|store| SharedTier::new(store, &settings.tier, metrics.tiered_storage.clone()));
-    let threads = Threads {
-        spawner: &*spawner,
-        settings: &settings,
-        mailboxes: &mailboxes,
-        metrics,
-        bucket: BucketState::default(),
-        failure: &failure,
-        handles: &handles,
-    };
-    let folder = log_dir.state.clone();
-    let shard_resources = ShardResources { folder: folder.clone(), checkpoint, listen, applied, tier };
-    let bucket = store.map(|store| CombinerResources { store, prefix, metadata_index });
-    let ended = match threads.start(inboxes.shards, &shard_resources, inboxes.combiner, bucket) {
-        Ok(()) => {
-            // Only the shards may hold senders for checkpoint requests, so that the queue closes when they stop.
-            drop(shard_resources);
-            let running = RunningBroker {
-                settings: settings.clone(),
-                mailboxes: mailboxes.clone(),
-                failure: failure.clone(),
-                stop,
-                log_dir,
-                checkpoints,
-            };
-            run_until_stopped(running, control, registry).await
-        }
-        Err(error) => Err(error),
-    };
-    if ended.is_err() {
-        halt(&mailboxes).await;
-        if folder.has_failed.load(Ordering::Relaxed)
-            && let Err(error) = DataFolder::leave_failed(&folder.path).await
-        {
-            error!(%error, "failed to record the disk failure in the log directory");
-        }
-    }
-    ended
-}
-
-/// What the control thread holds while the broker runs.
-struct RunningBroker {
-    settings: Arc<Settings>,
-    mailboxes: Mailboxes,
-    failure: Signal,
-    stop: Signal,
-    log_dir: LogDir,
-    checkpoints: Receiver<Reply<()>>,
-}
-
-async fn run_until_stopped(
-    running: RunningBroker,
-    control: BrokerControl,
-    registry: Registry,
-) -> Result<(), ServerError> {
-    let RunningBroker { settings, mailboxes, failure, stop, log_dir, checkpoints } = running;
-    let log_dir = Rc::new(log_dir);
-    if let Some((host, port)) = settings.http.clone() {
-        let (settings, image) = (settings.clone(), control.image.clone());
-        let status: Rc<dyn Fn() -> StatusPage> = Rc::new(move || StatusPage::of_broker(&settings, &image.borrow()));
-        serve_http(&host, port, registry, status)?;
-    }
-    let interval = settings.replica.checkpoint_interval;
-    let checkpoint_task = spawn(
-        Class::Foreground,
-        log_dir.clone().run_checkpoint_loop(
-            interval,
-            mailboxes.to_shards(ShardMessage::Replica),
-            failure.clone(),
-            checkpoints,
-        ),
-    );
-    let broker = spawn(Class::Foreground, broker::run(control));
-    if let Either::Left(()) = either(failure.wait(), stop.wait()).await {
-        return Err(ServerError::Fatal);
-    }
-    info!("stopping");
-    hand_over(&mailboxes.to_shards(ShardMessage::Cluster)).await;
-    // The controller moves leadership away first, while this broker still serves requests.
-    let (reply, response) = oneshot();
-    let shutdown = async {
-        let _ = mailboxes.control.send(ControlMessage::Stop { reply }).await;
-        response.await
-    };
-    if timeout(SHUTDOWN_TIMEOUT, shutdown).await.is_err() {
-        warn!("timed out waiting for the controller to complete the controlled shutdown");
-    }
-    let stopped = timeout(SHUTDOWN_TIMEOUT, broker).await.map_or(None, |stopped| stopped.broker_epoch);
-    let is_loop_stopped = log_dir.stop_checkpoint_loop(checkpoint_task).await;
-    let state = stop_shards(&mailboxes).await.filter(|_| is_loop_stopped);
-    stop_combiner(&mailboxes).await;
-    if log_dir.state.has_failed.load(Ordering::Relaxed) {
-        return Err(ServerError::LogDirFailed);
-    }
-    if let Err(error) = log_dir.close(state, stopped).await {
-        warn!(%error, "failed to record the clean shutdown; the next start will recover the logs");
-    }
-    info!("stopped");
-    Ok(())
-}
-
 /// Returns the addresses to bind. Host names other than `localhost` are not resolved.
 fn socket_addresses(listeners: &[Listener]) -> Result<Vec<SocketAddr>, ServerError> {
-    let one = |listener: &Listener| {
+    let resolve = |listener: &Listener| {
         let host = match listener.host.as_str() {
             "" => "0.0.0.0",
             "localhost" => "127.0.0.1",
@@ -360,7 +201,7 @@ fn socket_addresses(listeners: &[Listener]) -> Result<Vec<SocketAddr>, ServerErr
             .map_err(|_| ServerError::InvalidListenerHost { listener: listener.name.clone(), host: host.to_owned() })?;
         Ok(SocketAddr::new(ip, listener.port))
     };
-    listeners.iter().map(one).collect()
+    listeners.iter().map(resolve).collect()
 }
 
 fn serve_http(
@@ -383,6 +224,7 @@ mod tests {
     use std::time::Duration;
 
     use sakia_io::sim::World;
+    use sakia_log::checkpoint::FolderRole;
 
     use super::*;
 

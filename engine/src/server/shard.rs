@@ -1,7 +1,4 @@
-//! How an owner shard begins and ends.
-//!
-//! Path: `process` starts a thread with `run`; it opens the listener, serves connections and messages, and closes its
-//! logs when it is stopped.
+//! A shard thread: its services, its listeners and its message loop.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -20,7 +17,7 @@ use crate::api::{ApiContext, BrokerApi};
 use crate::coordinators::CoordinatorRuntime;
 use crate::partition::bucket_state::BucketState;
 use crate::partition::upload_queue::UploadQueue;
-use crate::placement::{MESSAGES_PER_TURN, ShardId};
+use crate::placement::ShardId;
 use crate::remote_wal::messages::CombinerMessage;
 use crate::remote_wal::{RemoteWal, upload_queue};
 use crate::replica_fetcher::ReplicaFetcherManager;
@@ -29,38 +26,36 @@ use crate::replica_manager::{FolderState, ReplicaManager, ReplicaManagerOptions}
 use crate::server::metrics::{BrokerMetrics, IdleSampler, ReportedState};
 use crate::tiered_storage::{SharedTier, TieredStorage};
 
+/// The maximum number of messages that a shard handles before it yields to its other tasks.
+pub(super) const MESSAGES_PER_TURN: usize = 256;
+
 /// Interval between updates of the gauges.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a shard starts with.
+/// The arguments of [`run`].
 pub(super) struct ShardStart {
-    /// Its number.
     pub id: ShardId,
-    /// The process's settings.
     pub settings: Arc<Settings>,
-    /// Messages in.
     pub inbox: Receiver<ShardMessage>,
-    /// The other threads.
     pub mailboxes: Mailboxes,
     pub metrics: Arc<BrokerMetrics>,
-    /// The data folder.
     pub folder: FolderState,
-    /// Where clients are served.
+    /// The addresses to listen on. Every shard binds all of them.
     pub listen: Vec<SocketAddr>,
-    /// Asks for the checkpoint files to be written now.
+    /// Requests an immediate write of the checkpoint files.
     pub checkpoint: Sender<Reply<()>>,
-    /// Index of the metadata that this shard has applied.
+    /// Where the shard publishes the index of the last metadata that it has applied.
     pub applied: Arc<AtomicI64>,
-    /// Raised when the log folder failed.
+    /// Raised after an error that must stop the broker.
     pub failure: Signal,
-    /// Whether the bucket can be read, as the combiner finds it.
+    /// The bucket health and upload memory accounting that the shards share with the combiner.
     pub bucket: BucketState,
-    /// Numbers of connections, over all shards: they grow, so that a replica's later session has the greater number.
+    /// The next connection ID of the broker. IDs increase, so a follower's newer connection has the higher one.
     pub sessions: Arc<AtomicU64>,
-    /// Open connections, over all shards.
+    /// The number of open connections on all shards.
     pub connections: Arc<AtomicUsize>,
-    /// The slow store, if there is one.
-    pub(crate) tier: Option<SharedTier>,
+    /// `None` if tiered storage is disabled.
+    pub tier: Option<SharedTier>,
 }
 
 /// The services of one shard. Only the server sees all of them.
@@ -148,15 +143,15 @@ impl Shard {
     }
 
     /// Passes a message to its service without waiting. Returns `Some` if the message stops the shard.
-    fn dispatch(&self, message: ShardMessage) -> Option<Ending> {
+    fn dispatch(&self, message: ShardMessage) -> Option<StopMode> {
         match message {
             ShardMessage::Replica(message) => self.replicas.handle(message),
             ShardMessage::Cluster(update) => self.replicas.apply_cluster_update(update),
             ShardMessage::RemoteWal(message) => self.remote_wal.handle(message),
             ShardMessage::Fetcher(update) => self.fetchers.handle(update),
             ShardMessage::Coordinator(request) => self.coordinators.handle(request),
-            ShardMessage::Stop { reply } => return Some(Ending::Clean(reply)),
-            ShardMessage::Halt => return Some(Ending::AtOnce),
+            ShardMessage::Stop { reply } => return Some(StopMode::Clean(reply)),
+            ShardMessage::Halt => return Some(StopMode::Immediate),
         }
         None
     }
@@ -186,31 +181,31 @@ pub(super) async fn run(start: ShardStart) {
     for address in start.listen {
         match Listener::bind(address) {
             Ok(listener) => spawn(Class::Foreground, acceptor.clone().run(listener)).detach(),
-            Err(why) => {
-                error!(%address, "cannot listen: {why}");
+            Err(error) => {
+                error!(%address, %error, "failed to bind listener");
                 start.failure.raise();
             }
         }
     }
     let (mut inbox, mut messages) = (start.inbox, Vec::new());
-    let ending = loop {
+    let mode = loop {
         if inbox.recv_many(&mut messages, MESSAGES_PER_TURN).await == 0 {
-            break Ending::AtOnce;
+            break StopMode::Immediate;
         }
-        if let Some(ending) = messages.drain(..).find_map(|message| shard.dispatch(message)) {
-            break ending;
+        if let Some(mode) = messages.drain(..).find_map(|message| shard.dispatch(message)) {
+            break mode;
         }
     };
-    if let Ending::Clean(reply) = ending {
+    if let StopMode::Clean(reply) = mode {
         shard.replicas.close(reconciling).await;
         let _ = reply.send(shard.replicas.checkpoint_state());
     }
 }
 
-/// How a shard ends.
-enum Ending {
-    /// Every log is closed first.
+/// How a shard stops.
+enum StopMode {
+    /// The shard closes its logs and responds with its final checkpoint entries.
     Clean(Reply<ShardCheckpoint>),
-    /// As a crash would: the process cannot go on.
-    AtOnce,
+    /// The shard stops without closing its logs, as in a crash.
+    Immediate,
 }

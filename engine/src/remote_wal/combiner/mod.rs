@@ -37,12 +37,14 @@ use super::gc::WalGc;
 use super::recovery::WalRecovery;
 use crate::cluster::messages::{CombinerUpdate, ControlMessage};
 use crate::partition::bucket_state::BucketState;
-use crate::placement::MESSAGES_PER_TURN;
 use crate::remote_wal::messages::{CombinerMessage, RemoteWalMessage};
 use crate::remote_wal::metrics::RemoteWalMetrics;
 pub use bucket_selection::LOCAL_BUCKET_TIMEOUT;
 use context::CombinerContext;
 use uploader::Uploader;
+
+/// The maximum number of messages that the combiner handles before it yields to its other tasks.
+const MESSAGES_PER_TURN: usize = 256;
 
 /// The arguments of [`run`] that are created outside the combiner thread.
 pub struct CombinerStart {
