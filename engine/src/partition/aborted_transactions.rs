@@ -1,7 +1,7 @@
-//! Which transactions with records in a segment, or in an answer to a consumer, were aborted. Pure.
+//! Finds the aborted transactions that have records in an offset range, such as a segment or a fetch response.
 //!
-//! Path: the batches of a segment as they are copied, then those behind it until each of its transactions has ended → `Contents`.
-//! A segment is copied once all of it lies below the last stable offset, so the markers stand in the log.
+//! The caller supplies the batches of the range, and then later batches until every transaction has ended. The range
+//! must lie below the last stable offset, so that all markers are in the log. This module performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -9,25 +9,25 @@ use sakia_protocol::batch::{BatchRecords, StoredBatch, headers};
 use sakia_protocol::ids::{Offset, ProducerId};
 use sakia_remote::tiered::Aborted;
 
-/// A marker holds a few numbers.
+/// The maximum size of the records of a transaction marker, which holds only a few integers.
 const MARKER_BYTES_MAX: usize = 1 << 10;
 
-/// Transactions of one segment.
+/// Collects the aborted transactions of one offset range.
 pub struct Transactions {
     next: Offset,
-    /// First offset in the segment of each whose marker was not met: one of a producer, and those are bounded.
+    /// The first offset of each transaction whose marker has not been seen. A producer has at most one.
     open: BTreeMap<ProducerId, Offset>,
     aborted: Vec<Aborted>,
 }
 
 impl Transactions {
-    /// Of the segment that ends below `next`; no batch of it was taken.
+    /// Creates a collector for a range that ends before `next`.
     #[must_use]
     pub fn below(next: Offset) -> Self {
         Self { next, open: BTreeMap::new(), aborted: Vec::new() }
     }
 
-    /// Takes whole batches, in the order of the log.
+    /// Processes whole batches, which must be supplied in log order.
     pub fn take(&mut self, bytes: &[u8]) {
         for batch in headers(bytes) {
             let Some(producer) = batch.header.producer else { continue };
@@ -42,20 +42,21 @@ impl Transactions {
         }
     }
 
-    /// Whether how one of them ended stands further on.
+    /// Returns whether a transaction of the range has not ended yet.
     #[must_use]
     pub fn are_open(&self) -> bool {
         !self.open.is_empty()
     }
 
-    /// Those that were aborted, by their markers.
+    /// Returns the aborted transactions in the order of their markers.
     #[must_use]
     pub fn into_aborted(self) -> Vec<Aborted> {
         self.aborted
     }
 }
 
-/// The key of a marker's record: version i16 · kind i16, 0 for an abort.
+/// Returns whether a marker aborts its transaction. Its key is a version (i16) and a type (i16), which is 0 for an
+/// abort.
 fn aborts(marker: &StoredBatch<'_>) -> bool {
     let records = BatchRecords::open(marker.bytes, MARKER_BYTES_MAX).ok();
     let first = records.as_ref().and_then(|records| records.iter().next()?.ok());
@@ -83,14 +84,14 @@ mod tests {
     const COMMIT: Option<i16> = Some(1);
 
     #[test]
-    fn aborted_are_those_with_records_in_the_segment_wherever_they_end() {
+    fn aborted_transactions_with_records_in_the_range_are_found_wherever_they_end() {
         let mut transactions = Transactions::below(Offset::new(20));
-        // Producer 1 had begun before the segment, or begins here; 2 commits; 3 has nothing here but its marker.
+        // Producer 1 aborts, producer 2 commits, and producer 3 has only its marker in the range.
         for (base, producer, marker) in [(10, 1, None), (11, 2, None), (12, 1, None), (13, 3, ABORT), (14, 2, COMMIT)] {
             transactions.take(&batch(base, producer, marker));
         }
         transactions.take(&[batch(15, 1, ABORT), batch(16, 1, None), batch(17, 2, None)].concat());
-        assert!(transactions.are_open(), "two go on behind the segment");
+        assert!(transactions.are_open(), "two transactions continue after the range");
         transactions.take(&[batch(20, 4, None), batch(21, 2, COMMIT), batch(22, 4, ABORT)].concat());
         assert!(transactions.are_open());
         transactions.take(&batch(23, 1, ABORT));

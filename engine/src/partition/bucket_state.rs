@@ -1,8 +1,8 @@
-//! What the combiner and the other threads of its broker tell each other without messages: which buckets can be read, and how
-//! much waits to be acknowledged by one.
+//! State that the combiner shares with the shards through atomics: which buckets are readable, and how many bytes wait
+//! for the sequenced stream.
 //!
-//! While the breaker of its leader's bucket is open a fetcher asks for record bytes (R12); from the moment a probe is due it asks for
-//! references again, and the GET of the first one is the probe.
+//! While the circuit breaker for a leader's bucket is open, fetchers request direct replication (R12). Once a probe is
+//! due they request references again, and the first download is the probe.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -11,12 +11,12 @@ use std::time::Duration;
 use sakia_io::Moment;
 use sakia_remote::limits::BUCKETS_MAX;
 
-/// Shared by the threads of one broker.
+/// A handle to the shared state. All clones in a broker refer to the same values.
 #[derive(Clone, Default)]
 pub struct BucketState {
-    /// By the number of the bucket: end of its breaker's pause in nanoseconds; 0: it is closed.
+    /// For each bucket, the time in nanoseconds until which its circuit breaker is open, or 0 if it is closed.
     pub(crate) paused_until: Arc<[AtomicU64; BUCKETS_MAX]>,
-    /// Bytes lent to the gapless stream that do not stand in it yet.
+    /// The bytes that are enqueued for the sequenced stream and not yet durable.
     pub(crate) awaited: Arc<AtomicUsize>,
     pub(crate) is_used: Arc<AtomicBool>,
 }
@@ -30,24 +30,26 @@ impl BucketState {
         self.paused_until[usize::from(bucket)].store(Moment::from_duration(until).as_nanos(), Ordering::Relaxed);
     }
 
-    /// Whether it is worth asking for references to objects in this bucket.
+    /// Returns whether a download from this bucket should be attempted.
     #[must_use]
     pub fn is_usable(&self, bucket: u8, now: Moment) -> bool {
         now.as_nanos() >= self.paused_until[usize::from(bucket)].load(Ordering::Relaxed)
     }
 
-    /// A partition here goes through objects from now on.
+    /// Records that a partition of this broker uses the remote WAL.
     pub fn begin_use(&self) {
         self.is_used.store(true, Ordering::Relaxed);
     }
 
-    /// Whether any partition here went through objects since the process began.
+    /// Returns whether any partition has used the remote WAL since the process started.
     pub(crate) fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Relaxed)
     }
 
-    /// Takes room for bytes of a partition in the gapless stream, if no more than `bytes_max` wait with them, or if none do. `own` wait of the
-    /// same partition: it never gets more than is left for the others, so a hot one cannot take everything.
+    /// Reserves `bytes` of the sequenced stream's budget of `bytes_max`. Always succeeds if nothing else is reserved.
+    ///
+    /// `own` is the partition's current reservation. A partition never gets more than it leaves for the others, so a
+    /// busy one cannot take the whole budget.
     #[must_use]
     pub fn take_room(&self, bytes: usize, own: usize, bytes_max: usize) -> bool {
         let fits = |waiting: usize| {
@@ -57,13 +59,13 @@ impl BucketState {
         self.awaited.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_ok()
     }
 
-    /// Bytes stand in the stream, or never will.
+    /// Releases a reservation after its bytes have become durable or were dropped.
     pub(crate) fn give_room(&self, bytes: usize) {
         let before = self.awaited.fetch_sub(bytes, Ordering::Relaxed);
-        assert!(before >= bytes, "only room that was taken is given back");
+        assert!(before >= bytes, "cannot release more bytes than were reserved");
     }
 
-    /// Whether a partition, of which `own` wait, may have more of `bytes_max`.
+    /// Returns whether a partition with `own` reserved bytes may reserve more.
     #[must_use]
     pub fn has_room(&self, own: usize, bytes_max: usize) -> bool {
         self.awaited.load(Ordering::Relaxed) + own < bytes_max
@@ -75,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_bucket_that_fails_says_nothing_of_another() {
+    fn bucket_failures_are_independent() {
         let (state, now) = (BucketState::default(), Moment::from_duration(Duration::from_secs(5)));
         state.fails_until(1, Duration::from_secs(6));
         assert_eq!([0, 1, 2].map(|bucket| state.is_usable(bucket, now)), [true, false, true]);
@@ -84,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_larger_than_all_room_goes_alone_and_others_wait() {
+    fn oversized_range_is_admitted_only_when_nothing_is_reserved() {
         let bucket = BucketState::default();
         assert!(bucket.take_room(15, 0, 10));
         assert!(!bucket.has_room(0, 10) && !bucket.take_room(1, 0, 10));
@@ -94,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_gets_no_more_than_is_left_for_the_others() {
+    fn partition_reserves_no_more_than_it_leaves_for_others() {
         let bucket = BucketState::default();
         let mut hot = 0;
         while bucket.take_room(1, hot, 100) {

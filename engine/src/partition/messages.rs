@@ -21,42 +21,40 @@ use crate::placement::ShardId;
 
 pub use sakia_protocol::produce_view::Acks;
 
-/// Bytes of the sentence in a refusal. A longer one is cut: sentences repeat names that clients gave, and with the longest
-/// of those the answer could not be written any more.
+/// The maximum length of an error message. Messages can repeat names that the client supplied, and the longest of those
+/// would make the response impossible to encode.
 const REFUSAL_SENTENCE_BYTES_MAX: usize = 1024;
 
-/// A batch that was acknowledged.
+/// The offsets of an acknowledged batch, for the Produce response.
 #[derive(Clone, Copy, Debug)]
 pub struct Produced {
-    /// Offset of its first record.
+    /// The offset of the batch's first record.
     pub base: Offset,
-    /// The leader's stamp on LogAppendTime topics.
+    /// The timestamp that the leader assigned, if the topic uses `LogAppendTime`.
     pub log_append_time_ms: Option<i64>,
-    /// First offset of the log.
     pub log_start: Offset,
 }
 
-/// An error for one partition of a request.
+/// The error for one partition of a request.
 #[derive(Clone, Debug)]
 pub struct Refusal {
-    /// Kafka's code.
     pub code: ErrorCode,
-    /// What a person should know; `None` where the code says it all.
+    /// Details for the client, or `None` if the code is sufficient.
     pub message: Option<String>,
-    /// Records at fault (index in the batch, what is wrong).
+    /// The invalid records, each with its index in the batch and an optional message (KIP-467).
     pub records: Vec<(i32, Option<String>)>,
-    /// The leader to go to instead, with its epoch, where known.
+    /// The current leader and its epoch, if known (KIP-951).
     pub leader: Option<(BrokerId, LeaderEpoch)>,
 }
 
 impl Refusal {
-    /// A bare code.
+    /// Creates an error with only a code.
     #[must_use]
     pub fn code(code: ErrorCode) -> Self {
         Self { code, message: None, records: Vec::new(), leader: None }
     }
 
-    /// A code with a sentence, which is cut if it is too long.
+    /// Creates an error with a message, which is truncated if it is too long.
     #[must_use]
     pub fn with_message(code: ErrorCode, message: impl Into<String>) -> Self {
         let mut message = message.into();
@@ -65,61 +63,59 @@ impl Refusal {
     }
 }
 
-/// A reader that will wait: its connection, and what to raise.
+/// A fetch that waits for a partition to change.
 #[derive(Clone)]
 pub struct Waiting {
-    /// Number of its connection.
+    /// The id of the fetch's connection.
     pub session: u64,
-    /// Raised when it should read again.
+    /// Raised when the fetch should read again.
     pub signal: Signal,
 }
 
-/// A consumer's fetch, as far as it concerns all its partitions. Each look of each shard has a clone.
+/// The parameters of a consumer's fetch that apply to all of its partitions.
 #[derive(Clone, Debug)]
 pub struct ConsumerReader {
-    /// Number of its connection.
+    /// The id of the consumer's connection.
     pub session: u64,
-    /// Its `client.rack`.
+    /// The consumer's `client.rack`.
     pub rack: Option<Arc<str>>,
-    /// Its `client.id`, where there is a slow store: reads of that are charged to it.
+    /// The consumer's `client.id`, to which reads from tiered storage are attributed. `None` without tiered storage.
     pub client_id: Option<Arc<str>>,
-    /// Its `isolation.level`.
+    /// The consumer's `isolation.level`.
     pub isolation: Isolation,
 }
 
-/// A follower's fetch, as far as it concerns all its partitions.
+/// The parameters of a follower's fetch that apply to all of its partitions.
 #[derive(Clone, Debug)]
 pub struct ReplicaReader {
-    /// The follower broker.
     pub broker: BrokerId,
-    /// Its registration; `None` from fetch versions that do not say.
+    /// The follower's broker epoch, or `None` if the request version does not have it.
     pub broker_epoch: Option<BrokerEpoch>,
-    /// Which of all its fetches this is (R11).
+    /// The position of this fetch among all fetches of the follower, by which stale fetches are detected (R11).
     pub place: FetchPlace,
-    /// Whether it takes references.
+    /// Whether the follower accepts references to WAL objects.
     pub wants: Wants,
-    /// How far partitions that are behind are told of objects.
+    /// The last WAL object for which lagging partitions may be sent references.
     pub through: Through,
 }
 
-/// One partition of a fetch.
+/// One partition entry of a fetch request.
 #[derive(Clone, Debug)]
 pub struct PartitionRead {
-    /// Its row in the request.
+    /// The index of the entry in the request.
     pub row: usize,
-    /// The partition.
     pub key: PartitionKey,
-    /// From where.
+    /// The fetch offset as it was received, which may be invalid.
     pub offset: i64,
-    /// Leader epoch that the reader believes in.
+    /// The leader epoch that the reader expects (KIP-320).
     pub current_leader_epoch: Option<LeaderEpoch>,
-    /// Epoch of the reader's last record.
+    /// The leader epoch of the last record that the reader has.
     pub last_fetched_epoch: Option<LeaderEpoch>,
-    /// The follower's log start.
+    /// The follower's log start offset.
     pub log_start: Option<Offset>,
-    /// Record bytes for this partition.
+    /// The limit on the records of this partition.
     pub bytes_max: usize,
-    /// The follower wants bytes up to here (Rule: R12).
+    /// The offset up to which the follower requests direct replication (R12).
     pub bytes_until: Option<Offset>,
 }
 
@@ -241,130 +237,124 @@ impl From<FetchPartitionData> for ReplicaReadResult {
     }
 }
 
-/// A slice that a follower may take from an object.
+/// The location of a slice that a follower should download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SliceReference {
-    /// The object.
     pub object: ObjectReference,
-    /// Position in the object where the slice ends: what a GET must reach.
+    /// The byte position in the object at which the slice ends. A download must read at least this far.
     pub end: u32,
 }
 
-/// How the slow store is searched for the record of a time.
+/// The parameters for a timestamp lookup in tiered storage.
 #[derive(Clone, Debug)]
 pub struct TierSearch {
-    /// For so long at most.
     pub within: Duration,
-    /// Who pays: a client's `client.id`, where there is a slow store.
+    /// The `client.id` to which the lookup is attributed. `None` without tiered storage.
     pub client_id: Option<String>,
 }
 
-/// A question about one partition's log.
+/// An offset lookup in one partition.
 #[derive(Clone, Debug)]
 pub enum Question {
-    /// ListOffsets: a timestamp, or Kafka's negative special values.
+    /// ListOffsets with a timestamp or one of Kafka's negative special values.
     OffsetFor { timestamp: i64, isolation: Isolation, search: TierSearch },
-    /// ListOffsets of a replica for the latest: the stored end, not what is committed.
+    /// ListOffsets for the latest offset, sent by a replica. It returns the written offset instead of the high
+    /// watermark.
     End,
     /// OffsetForLeaderEpoch.
     EndOfEpoch { epoch: LeaderEpoch },
 }
 
-/// Its answer.
+/// The result of an offset lookup.
 #[derive(Clone, Debug)]
 pub enum LogAnswer {
-    /// Timestamp and offset (either may be unknown) and the epoch of that offset.
-    Offset { timestamp: Option<i64>, offset: Option<Offset>, epoch: Option<LeaderEpoch> },
-    /// The epoch found and its end, or neither.
+    /// The timestamp, offset and leader epoch of the matching record, as far as they are known.
+    Offset {
+        timestamp: Option<i64>,
+        offset: Option<Offset>,
+        epoch: Option<LeaderEpoch>,
+    },
+    /// The largest leader epoch that is not above the requested one, and its end offset.
     Epoch(Option<(LeaderEpoch, Offset)>),
-    /// Why there is no answer.
     Refused(Refusal),
 }
 
-/// A slice that stands in the bucket.
+/// A slice that is durable in the bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct PublishedSlice {
-    /// Its partition.
     pub key: PartitionKey,
-    /// Generation of the partition when the bytes were lent (R7).
+    /// The partition's generation when the range was enqueued (R7).
     pub generation: u64,
-    /// What it is, and where it lies.
     pub slice: IndexedSlice,
 }
 
-/// A range that went back to its shard without an object (R12).
+/// A range that the combiner did not upload (R12).
 #[derive(Clone, Copy, Debug)]
 pub struct ReturnedRange {
-    /// Its partition.
     pub key: PartitionKey,
-    /// Generation when it was lent.
+    /// The partition's generation when the range was enqueued (R7).
     pub generation: u64,
-    /// First offset.
+    /// The offset of the first record.
     pub base: Offset,
-    /// Offset after its last record.
+    /// The offset after the last record.
     pub next: Offset,
 }
 
-/// What a follower partition got from its leader, or from the bucket.
+/// Something that a follower partition received from its leader or from the remote WAL.
 pub struct Replicated {
-    /// The partition.
     pub key: PartitionKey,
-    /// Generation under which it was asked for (R7).
+    /// The partition's generation when the data was requested (R7).
     pub generation: u64,
-    /// Leader epoch under which it was asked for.
+    /// The leader epoch in which the data was requested.
     pub leader_epoch: LeaderEpoch,
-    /// What came.
     pub what: ReplicatedBytes,
 }
 
-/// The forms in which a follower's bytes come.
+/// The contents of a [`FollowerFetchResult`].
 pub enum ReplicatedBytes {
-    /// What is committed, and where the leader's log starts.
+    /// The leader's high watermark and log start offset.
     News { high_watermark: Offset, log_start: Offset },
-    /// Record bytes of a fetch reply.
+    /// Record batches from a fetch response (direct replication).
     Records(Bytes),
-    /// A slice of an object that was read and checked.
+    /// A slice that was downloaded from a WAL object and validated.
     Slice { object: ObjectReference, header: SliceHeader, bytes: Bytes },
-    /// The follower's log leaves the leader's here: truncate.
+    /// The follower's log diverges from the leader's and must be truncated (KIP-595).
     Diverging { epoch: LeaderEpoch, end: Offset },
-    /// The follower's end lies outside what its leader's disk holds, from `leader_start` on; the log starts at `log_start`.
+    /// The fetch offset is outside the leader's local log. The variant has the leader's offsets.
     OutOfRange { log_start: Offset, leader_start: Offset, leader_end: Offset },
-    /// An object could not be read (R12): how it failed.
+    /// A WAL object could not be downloaded (R12).
     ObjectFailed { object: ObjectReference, failure: GetFailure },
-    /// The leader is not heard any more, or says that it does not lead.
+    /// The leader does not respond, or says that it is no longer the leader.
     Silence,
 }
 
-/// What the fetcher of a leader broker is told by owner shards.
+/// An update from a follower partition to the fetcher for its leader.
 pub enum FetcherMessage {
-    /// Follow this partition from here. Replaces an older entry of the key.
+    /// Starts or continues fetching a partition, and replaces its previous state.
     Follow(Followed),
-    /// Stop following.
+    /// Stops fetching a partition.
     Unfollow { key: PartitionKey, generation: u64 },
-    /// References that were handed out were dropped here: only a new session gives them again.
+    /// Starts a new fetch session. The follower has dropped data that the leader sends only once per session.
     NewSession,
 }
 
-/// State of one followed partition, as its fetch row needs it.
+/// The state of a follower partition from which its fetch request entry is built.
 #[derive(Clone, Debug)]
 pub struct Followed {
-    /// The partition.
     pub key: PartitionKey,
-    /// Its owner shard.
+    /// The shard that owns the partition.
     pub shard: ShardId,
-    /// Generation of the owner's state.
+    /// The partition's generation, which is returned with every result (R7).
     pub generation: u64,
-    /// The leadership followed.
     pub leader_epoch: LeaderEpoch,
-    /// Stored end: the fetch offset (Rule: R1).
+    /// The follower's written offset (R1).
     pub stored: Offset,
-    /// Epoch of the last stored record.
+    /// The leader epoch of the record before the fetch offset.
     pub last_epoch: Option<LeaderEpoch>,
-    /// Log start.
     pub log_start: Offset,
-    /// Bytes wanted up to here.
+    /// The offset up to which the follower requests direct replication (R12).
     pub bytes_until: Option<Offset>,
-    /// More is on its way to the disk, and told when it is there.
+    /// Whether more records are being written. Another update follows when that write completes.
     pub grows: bool,
 }
 

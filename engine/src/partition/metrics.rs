@@ -4,30 +4,30 @@ use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, LA
 
 use crate::metrics::{of_shards, per_topic, purgatory_size};
 
-/// Series of single partitions, per name.
+/// The maximum number of series per partition-level metric.
 const PARTITION_SERIES_MAX: usize = 100_000;
 
-/// What Kafka's `BrokerTopicMetrics` count: name here, name there, what it says.
+/// Kafka's `BrokerTopicMetrics`, each with its Prometheus name, its JMX name and its help text.
 const BROKER_TOPIC: [(&str, &str, &str); 19] = [
     (
         "kafka_server_brokertopicmetrics_bytesin_total",
         "kafka.server:type=BrokerTopicMetrics,name=BytesInPerSec,topic=*",
-        "Record bytes appended by producers.",
+        "Bytes of record batches appended by producers.",
     ),
     (
         "kafka_server_brokertopicmetrics_bytesout_total",
         "kafka.server:type=BrokerTopicMetrics,name=BytesOutPerSec,topic=*",
-        "Record bytes sent to consumers.",
+        "Bytes of record batches sent to consumers.",
     ),
     (
         "kafka_server_brokertopicmetrics_replicationbytesout_total",
         "kafka.server:type=BrokerTopicMetrics,name=ReplicationBytesOutPerSec",
-        "Record bytes sent to replicas.",
+        "Bytes of record batches sent directly to followers.",
     ),
     (
         "kafka_server_brokertopicmetrics_replicationbytesin_total",
         "kafka.server:type=BrokerTopicMetrics,name=ReplicationBytesInPerSec",
-        "Record bytes that came from leaders.",
+        "Bytes of record batches received directly from leaders.",
     ),
     (
         "kafka_server_brokertopicmetrics_messagesin_total",
@@ -42,67 +42,69 @@ const BROKER_TOPIC: [(&str, &str, &str); 19] = [
     (
         "kafka_server_brokertopicmetrics_failedproducerequests_total",
         "kafka.server:type=BrokerTopicMetrics,name=FailedProduceRequestsPerSec,topic=*",
-        "Batches that producers sent to a partition and that were not appended, whatever the reason.",
+        "Produced batches that were not appended, for any reason.",
     ),
     (
         "kafka_server_brokertopicmetrics_totalfetchrequests_total",
         "kafka.server:type=BrokerTopicMetrics,name=TotalFetchRequestsPerSec,topic=*",
-        "Reads of a partition by consumers and replicas.",
+        "Partition reads by consumers and followers.",
     ),
     (
         "kafka_server_brokertopicmetrics_failedfetchrequests_total",
         "kafka.server:type=BrokerTopicMetrics,name=FailedFetchRequestsPerSec,topic=*",
-        "Reads of a partition by consumers and replicas that got an error.",
+        "Partition reads by consumers and followers that failed.",
     ),
     (
         "kafka_server_brokertopicmetrics_remotefetchbytes_total",
         "kafka.server:type=BrokerTopicMetrics,name=RemoteFetchBytesPerSec,topic=*",
-        "Bytes that came from the slow store: for fetches, for offsets that are asked for by time, and for replicas that begin behind it.",
+        "Bytes read from tiered storage for fetches, timestamp lookups and follower resets.",
     ),
     (
         "kafka_server_brokertopicmetrics_remotefetchrequests_total",
         "kafka.server:type=BrokerTopicMetrics,name=RemoteFetchRequestsPerSec,topic=*",
-        "GETs sent to the slow store for fetches, for offsets that are asked for by time, and for replicas that begin behind it, each attempt counted; also those that ask which parts a segment has.",
+        "GET attempts against tiered storage for fetches, timestamp lookups and follower resets, including \
+             segment indexes.",
     ),
     (
         "kafka_server_brokertopicmetrics_remotefetcherrors_total",
         "kafka.server:type=BrokerTopicMetrics,name=RemoteFetchErrorsPerSec,topic=*",
-        "GETs sent to the slow store that gave nothing.",
+        "GET attempts against tiered storage that failed.",
     ),
     (
         "kafka_server_brokertopicmetrics_remotecopybytes_total",
         "kafka.server:type=BrokerTopicMetrics,name=RemoteCopyBytesPerSec,topic=*",
-        "Record bytes copied to the slow store.",
+        "Bytes of record batches copied to tiered storage.",
     ),
     (
         "kafka_server_brokertopicmetrics_remotecopyrequests_total",
         "kafka.server:type=BrokerTopicMetrics,name=RemoteCopyRequestsPerSec,topic=*",
-        "Segments that leaders began to copy.",
+        "Segment copies to tiered storage that were started.",
     ),
     (
         "kafka_server_brokertopicmetrics_remotecopyerrors_total",
         "kafka.server:type=BrokerTopicMetrics,name=RemoteCopyErrorsPerSec,topic=*",
-        "Copies of segments to the slow store that were not finished, and begin again.",
+        "Segment copies to tiered storage that failed and are retried.",
     ),
     (
         "kafka_server_brokertopicmetrics_remotedeleterequests_total",
         "kafka.server:type=BrokerTopicMetrics,name=RemoteDeleteRequestsPerSec,topic=*",
-        "Segments that leaders began to delete from the slow store.",
+        "Deletions of remote segments that were started.",
     ),
     (
         "kafka_server_brokertopicmetrics_remotedeleteerrors_total",
         "kafka.server:type=BrokerTopicMetrics,name=RemoteDeleteErrorsPerSec,topic=*",
-        "Deletions of segments from the slow store that were not finished, and begin again.",
+        "Deletions of remote segments that failed and are retried.",
     ),
     (
         "kafka_server_brokertopicmetrics_buildremotelogauxstaterequests_total",
         "kafka.server:type=BrokerTopicMetrics,name=BuildRemoteLogAuxStateRequestsPerSec,topic=*",
-        "Times that a follower looked in the slow store for what its log needs to go on where the leader's disk begins.",
+        "Attempts by followers to load leader epochs and producer state from tiered storage for a log reset.",
     ),
     (
         "kafka_server_brokertopicmetrics_buildremotelogauxstateerrors_total",
         "kafka.server:type=BrokerTopicMetrics,name=BuildRemoteLogAuxStateErrorsPerSec,topic=*",
-        "Times that a follower found nothing in the slow store for what its log needs: it goes on without earlier leaderships and producers.",
+        "Follower log resets that found no leader epochs and producer state in tiered storage and continued \
+             without them.",
     ),
 ];
 
@@ -124,63 +126,46 @@ pub struct ReplicaMetrics {
     pub delayed_produces: Gauge,
 }
 
-/// A topic's handles, kept by its partitions so that counting takes no lock.
+/// The counters of one topic. Each partition keeps its own handles, so counting takes no lock.
 pub struct TopicCounters {
-    /// Record bytes appended by producers.
     pub bytes_in: Counter,
-    /// Record bytes sent to consumers.
     pub bytes_out: Counter,
-    /// Record bytes sent to replicas in fetch replies.
     pub replication_bytes_out: Counter,
-    /// Record bytes that came from leaders in fetch replies.
     pub replication_bytes_in: Counter,
-    /// Records appended by producers.
     pub messages_in: Counter,
-    /// Batches of producers.
+    /// Counts batches, not requests.
     pub produce_requests: Counter,
-    /// Those that were refused.
     pub failed_produce_requests: Counter,
-    /// Reads by consumers and replicas.
+    /// Counts partition reads, not requests.
     pub fetch_requests: Counter,
-    /// Those that got an error.
     pub failed_fetch_requests: Counter,
-    /// Reads of the slow store.
     pub tier_reads: TierReadCounters,
-    /// Record bytes copied there.
     pub tier_copy_bytes: Counter,
-    /// Segments that began to be copied.
     pub tier_copies: Counter,
-    /// Those that were not finished.
     pub tier_copy_errors: Counter,
-    /// Segments that began to be deleted there.
     pub tier_deletes: Counter,
-    /// Those that were not finished.
     pub tier_delete_errors: Counter,
-    /// Looks of followers for what their logs need to go on behind segments there.
+    /// Lookups of the state that a follower needs to start its log after the remote segments.
     pub tier_beginnings: Counter,
-    /// Those that found nothing.
     pub tier_beginning_errors: Counter,
-    /// Record bytes that came from the bucket.
+    /// Bytes received from the remote WAL.
     pub wal_bytes_in: Counter,
 }
 
-/// Reads of the slow store, of one topic.
+/// One topic's counters for GET requests to tiered storage.
 #[derive(Clone)]
 pub struct TierReadCounters {
-    /// Bytes that came.
     pub bytes: Counter,
-    /// GETs that were sent.
     pub requests: Counter,
-    /// Those that gave nothing.
     pub errors: Counter,
 }
 
 impl ReplicaMetrics {
-    /// The handles of one topic.
+    /// Returns the counters of a topic.
     #[must_use]
     pub fn of_topic(&self, topic: &str) -> TopicCounters {
         let mut counters = self.broker_topic.iter().map(|family| family.with(&[topic]));
-        let mut next = || counters.next().expect("each row of BROKER_TOPIC is asked for once");
+        let mut next = || counters.next().expect("BROKER_TOPIC has one entry per counter");
         // In the order of `BROKER_TOPIC`.
         TopicCounters {
             bytes_in: next(),
@@ -213,20 +198,23 @@ impl ReplicaMetrics {
             broker_topic: BROKER_TOPIC.map(|(name, kafka, help)| registry.counters(per_topic(name, help).kafka(kafka))),
             wal_bytes_in: registry.counters(per_topic(
                 "kafka_server_remote_wal_fetch_bytes_total",
-                "Record bytes that came from the bucket.",
+                "Bytes of record batches received from the remote WAL.",
             )),
-            references_out: counter("sakia_references_out_total", "References handed to replicas."),
+            references_out: counter("sakia_references_out_total", "References to WAL slices sent to followers."),
             fallbacks: registry.counters(
                 Description::new(
                     "sakia_wal_fallbacks_total",
-                    "Times that a partition went back to record bytes: the bucket was slow or gone (`upload_late`), the \
-                     follower lacked more than the leader remembers (`behind`), could not read an object \
-                     (`object_unreadable`, `asked`), got nowhere (`no_progress`), or takes no references \
-                     (`no_references`).",
+                    "Fallbacks to direct replication, by reason: the bucket was slow or unavailable \
+                         (`upload_late`), or the follower was behind the WAL index (`behind`), could not read an \
+                         object (`object_unreadable`, `asked`), made no progress (`no_progress`) or accepts no \
+                         references (`no_references`).",
                 )
                 .labels(&["reason"]),
             ),
-            fallback_partitions: gauge("sakia_wal_fallback_partitions", "Partitions replicated by record bytes."),
+            fallback_partitions: gauge(
+                "sakia_wal_fallback_partitions",
+                "Partitions that have fallen back to direct replication.",
+            ),
             replicas: ReplicaCounters::new(registry),
             copies: CopyCounters::new(registry),
             delayed_produces: purgatory_size(registry, "Produce"),
@@ -234,26 +222,27 @@ impl ReplicaMetrics {
     }
 }
 
-/// Counters of copies; all stay 0 at other brokers.
+/// The metrics of a read replica. They stay at zero on other brokers.
 pub struct CopyCounters {
-    /// Fetches of consumers that were sent to the leader, by reason.
+    /// Consumer fetches that were redirected to the leader, by reason.
     pub sent_to_leader: Counters,
-    /// Copies that left something out.
+    /// Log resets that skipped records that are not in the remote WAL.
     pub begun_anew: Counter,
 }
 
 impl CopyCounters {
-    /// Registers them.
+    /// Registers the metrics.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let sent_to_leader = Description::new(
             "sakia_read_replica_sent_to_leader_total",
-            "Fetches of consumers that a read replica sent to the leader: its copy lagged (`behind`), lacked the records \
-             (`not_held`) or their leadership (`unknown_epoch`), or could not be read (`unreadable`).",
+            "Consumer fetches that a read replica redirected to the leader, by reason: it lagged (`behind`), \
+                 did not have the records (`not_held`) or their leader epoch (`unknown_epoch`), or could not read \
+                 them (`unreadable`).",
         );
         let begun_anew = Description::new(
             "sakia_read_replica_begun_anew_total",
-            "Copies of a read replica that left out what the bucket does not hold.",
+            "Log resets on a read replica that skipped records that are not in the remote WAL.",
         );
         Self {
             sent_to_leader: registry.counters(sent_to_leader.labels(&["reason"])),
@@ -262,82 +251,71 @@ impl CopyCounters {
     }
 }
 
-/// Gauges are set by shard.
+/// The metrics that Kafka's `ReplicaManager` reports. Each shard sets its own part of a gauge.
 pub struct ReplicaCounters {
-    /// Partitions led here.
     pub leaders: Gauges,
-    /// Partitions that live here.
     pub partitions: Gauges,
-    /// Led partitions whose ISR lacks an assigned replica.
     pub under_replicated: Gauges,
-    /// Led partitions that take no record with acks=all.
     pub under_min_isr: Gauges,
-    /// Led partitions that will not when one more replica is lost.
     pub at_min_isr: Gauges,
-    /// Replicas on this broker that cannot serve clients.
     pub offline: Gauges,
-    /// Log folders that failed.
     pub offline_folders: Gauge,
-    /// Time of syncs of segments.
     pub sync_micros: Histogram,
-    /// The largest number of committed records that a replica here lacks.
     pub max_lag: Gauges,
-    /// ISRs that a leader here proposed with fewer members.
     pub isr_shrinks: Counter,
-    /// ISRs with more.
     pub isr_expands: Counter,
-    /// Proposals that the controller refused.
     pub failed_isr_updates: Counter,
-    /// Of single partitions; by topic, and not all of them, unless `metrics.partitions.enable` is set.
+    /// Per partition if `metrics.partitions.enable` is set. Otherwise a subset is reported per topic and shard.
     pub single: PartitionGauges,
 }
 
 impl ReplicaCounters {
-    /// Registers them.
+    /// Registers the metrics.
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let by_shard = |name, kafka, help| registry.gauges(of_shards(name, kafka, help));
         let rate = |name, kafka, help| registry.counters(Description::new(name, help).kafka(kafka)).with(&[]);
         let offline_folders = Description::new(
             "kafka_log_logmanager_offlinelogdirectorycount",
-            "1 when the log folder has failed: the broker stops.",
+            "1 if the log directory has failed, which stops the broker.",
         );
         let offline_folders = offline_folders.kafka("kafka.log:type=LogManager,name=OfflineLogDirectoryCount");
         let max_lag = of_shards(
             "kafka_server_replicafetchermanager_maxlag",
             "kafka.server:type=ReplicaFetcherManager,name=MaxLag,clientId=Replica",
-            "Largest number of committed records that a replica here lacks.",
+            "Largest number of committed records that a replica on this broker is missing.",
         );
         let syncs = Description::new(
             "kafka_log_logflushstats_logflushrateandtimems",
-            "Time that it took to sync segments, in milliseconds: when they are full, and where `flush.messages` or `flush.ms` is set.",
+            "Time to sync a segment, in milliseconds. Segments are synced when they roll, and as \
+                 `flush.messages` and `flush.ms` require.",
         );
         let syncs = syncs.unit(Unit::Thousandth).kafka("kafka.log:type=LogFlushStats,name=LogFlushRateAndTimeMs");
         Self {
             leaders: by_shard(
                 "kafka_server_replicamanager_leadercount",
                 "kafka.server:type=ReplicaManager,name=LeaderCount",
-                "Partitions led here.",
+                "Partitions that this broker leads.",
             ),
             partitions: by_shard(
                 "kafka_server_replicamanager_partitioncount",
                 "kafka.server:type=ReplicaManager,name=PartitionCount",
-                "Partitions that live here.",
+                "Partitions that have a replica on this broker.",
             ),
             under_replicated: by_shard(
                 "kafka_server_replicamanager_underreplicatedpartitions",
                 "kafka.server:type=ReplicaManager,name=UnderReplicatedPartitions",
-                "Led partitions whose ISR lacks an assigned replica.",
+                "Leader partitions whose ISR is smaller than their replica set.",
             ),
             under_min_isr: by_shard(
                 "kafka_server_replicamanager_underminisrpartitioncount",
                 "kafka.server:type=ReplicaManager,name=UnderMinIsrPartitionCount",
-                "Led partitions with too few replicas in sync for acks=all.",
+                "Leader partitions with too few in-sync replicas for acks=all.",
             ),
             at_min_isr: by_shard(
                 "kafka_server_replicamanager_atminisrpartitioncount",
                 "kafka.server:type=ReplicaManager,name=AtMinIsrPartitionCount",
-                "Led partitions with just enough replicas in sync for acks=all.",
+                "Leader partitions with exactly as many in-sync replicas as acks=all requires.",
             ),
             offline: by_shard(
                 "kafka_server_replicamanager_offlinereplicacount",
@@ -350,44 +328,48 @@ impl ReplicaCounters {
             isr_shrinks: rate(
                 "kafka_server_replicamanager_isrshrinks_total",
                 "kafka.server:type=ReplicaManager,name=IsrShrinksPerSec",
-                "ISRs that leaders here proposed with fewer members.",
+                "ISR shrinks proposed by this broker.",
             ),
             isr_expands: rate(
                 "kafka_server_replicamanager_isrexpands_total",
                 "kafka.server:type=ReplicaManager,name=IsrExpandsPerSec",
-                "ISRs that leaders here proposed with more members.",
+                "ISR expansions proposed by this broker.",
             ),
             failed_isr_updates: rate(
                 "kafka_server_replicamanager_failedisrupdates_total",
                 "kafka.server:type=ReplicaManager,name=FailedIsrUpdatesPerSec",
-                "Proposed ISRs that the controller refused.",
+                "Proposed ISR changes that the controller rejected.",
             ),
             single: PartitionGauges::new(registry),
         }
     }
 }
 
-/// Name here, name there, what it says: in the order of [`LedFigures`].
+/// The Prometheus name, JMX name and help text of each field of [`LeaderStats`], in order.
 const LED: [(&str, &str, &str); 4] = [
     (
         "kafka_cluster_partition_replicascount",
         "kafka.cluster:type=Partition,name=ReplicasCount,topic=*,partition=*",
-        "Replicas of a partition that is led here; without `metrics.partitions.enable` of all that a shard leads of a topic.",
+        "Assigned replicas of a leader partition. Summed per topic and shard unless \
+             `metrics.partitions.enable` is set.",
     ),
     (
         "kafka_cluster_partition_atminisr",
         "kafka.cluster:type=Partition,name=AtMinIsr,topic=*,partition=*",
-        "1 where a partition is led here with just enough replicas in sync for acks=all; without `metrics.partitions.enable` their number.",
+        "1 if a leader partition has exactly as many in-sync replicas as acks=all requires. Summed per topic \
+             and shard unless `metrics.partitions.enable` is set.",
     ),
     (
         "kafka_cluster_partition_underminisr",
         "kafka.cluster:type=Partition,name=UnderMinIsr,topic=*,partition=*",
-        "1 where a partition is led here with too few replicas in sync for acks=all; without `metrics.partitions.enable` their number.",
+        "1 if a leader partition has too few in-sync replicas for acks=all. Summed per topic and shard unless \
+             `metrics.partitions.enable` is set.",
     ),
     (
         "kafka_cluster_partition_underreplicated",
         "kafka.cluster:type=Partition,name=UnderReplicated,topic=*,partition=*",
-        "1 where a partition is led here and its ISR lacks an assigned replica; without `metrics.partitions.enable` their number.",
+        "1 if a leader partition's ISR is smaller than its replica set. Summed per topic and shard unless \
+             `metrics.partitions.enable` is set.",
     ),
 ];
 
@@ -397,38 +379,37 @@ pub struct PartitionGauges {
     segments: Gauges,
     start: Gauges,
     end: Gauges,
-    /// In the order of [`LedFigures`].
+    /// In the order of the fields of [`LeaderStats`].
     led: [Gauges; 4],
 }
 
-/// What they show.
+/// The size and offsets of one log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PartitionFigures {
-    /// Bytes of its log.
     pub bytes: i64,
-    /// Segments of its log.
     pub segments: i64,
-    /// First offset.
+    /// The log start offset.
     pub start: i64,
-    /// Offset behind the last stored record.
+    /// The written offset.
     pub end: i64,
 }
 
-/// What a leader shows of a partition, or of all that it leads of a topic: boards find the names of topics here, and alarms what is wrong.
+/// The replication health of one leader partition, or the sum over several. Dashboards also discover topic names from
+/// these series.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct LedFigures {
-    /// Assigned replicas.
+    /// The number of assigned replicas.
     pub replicas: i64,
-    /// Partitions that take no record with acks=all when one more replica is lost.
+    /// The number of partitions that reject acks=all if they lose one more in-sync replica.
     pub at_min_isr: i64,
-    /// Partitions that take none now.
+    /// The number of partitions that reject acks=all.
     pub under_min_isr: i64,
-    /// Partitions whose ISR lacks an assigned replica.
+    /// The number of partitions whose ISR is smaller than their replica set.
     pub under_replicated: i64,
 }
 
 impl LedFigures {
-    /// Adds those of another partition.
+    /// Adds the values of another partition.
     pub fn add(&mut self, more: Self) {
         self.replicas += more.replicas;
         self.at_min_isr += more.at_min_isr;
@@ -447,22 +428,23 @@ impl PartitionGauges {
             bytes: single(
                 "kafka_log_log_size",
                 "kafka.log:type=Log,name=Size,topic=*,partition=*",
-                "Bytes of a log; without `metrics.partitions.enable` of all logs that a topic has on a shard.",
+                "Size of a log in bytes. Summed per topic and shard unless `metrics.partitions.enable` is \
+                     set.",
             ),
             segments: single(
                 "kafka_log_log_numlogsegments",
                 "kafka.log:type=Log,name=NumLogSegments,topic=*,partition=*",
-                "Segments of a log.",
+                "Number of segments in a log.",
             ),
             start: single(
                 "kafka_log_log_logstartoffset",
                 "kafka.log:type=Log,name=LogStartOffset,topic=*,partition=*",
-                "First offset of a log.",
+                "Log start offset of a partition.",
             ),
             end: single(
                 "kafka_log_log_logendoffset",
                 "kafka.log:type=Log,name=LogEndOffset,topic=*,partition=*",
-                "Offset behind the last stored record of a log.",
+                "Offset after the last written record of a partition.",
             ),
             led: LED.map(|(name, kafka, help)| single(name, kafka, help)),
         }
@@ -477,14 +459,14 @@ impl PartitionGauges {
         ]
     }
 
-    /// Shows one partition.
+    /// Sets the log gauges of one partition.
     pub fn set(&self, topic: &str, partition: &str, figures: &PartitionFigures) {
         for (gauges, value) in self.each(figures) {
             gauges.with(&[topic, partition]).set(value);
         }
     }
 
-    /// Shows what is led of one partition, or of several of a topic together.
+    /// Sets the leader gauges of one partition, or of several partitions of a topic together.
     pub fn set_led(&self, topic: &str, partitions: &str, led: LedFigures) {
         let figures = [led.replicas, led.at_min_isr, led.under_min_isr, led.under_replicated];
         for (gauges, value) in self.led.iter().zip(figures) {
@@ -492,12 +474,12 @@ impl PartitionGauges {
         }
     }
 
-    /// Shows what several partitions of a topic take together.
+    /// Sets the total size of several partitions of a topic.
     pub fn set_bytes(&self, topic: &str, partitions: &str, bytes: i64) {
         self.bytes.with(&[topic, partitions]).set(bytes);
     }
 
-    /// The partition is gone from here, or were several that were shown together.
+    /// Removes all series with these labels.
     pub fn remove(&self, topic: &str, partition: &str) {
         let single = [&self.bytes, &self.segments, &self.start, &self.end];
         for gauges in single.into_iter().chain(&self.led) {
@@ -517,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_that_is_gone_leaves_no_series() {
+    fn removed_topic_leaves_no_series() {
         let registry = Registry::new();
         let partitions = PartitionGauges::new(&registry);
         let mut led = LedFigures { replicas: 3, at_min_isr: 1, under_min_isr: 0, under_replicated: 1 };

@@ -38,33 +38,29 @@ pub enum ReplicaMessage {
     DeleteRecords { key: PartitionKey, before: Option<Offset>, limit: Duration, reply: Reply<Result<Offset, Refusal>> },
 }
 
-/// Batches of one produce request for one owner shard. The receiver reads the bytes and drops them.
+/// The batches of one produce request that belong to one shard.
 pub struct ProduceOrder {
     /// The batches, in request order.
     pub batches: Vec<ProduceBatch>,
-    /// Their rule.
     pub acks: Acks,
-    /// How long acks=all may take.
+    /// The maximum time to wait for acks=all.
     pub timeout: Duration,
-    /// One result per batch, in order; with `Acks::None` too, so that an error can close the connection.
+    /// Receives one result per batch, in order. This also applies to acks=0, where an error closes the connection.
     pub reply: Reply<Vec<ProduceResult>>,
 }
 
-/// One checked batch and where it goes.
+/// A validated batch and its partition.
 pub struct ProduceBatch {
-    /// Its row in the request.
+    /// The index of the partition entry in the request.
     pub row: usize,
-    /// Its partition.
     pub key: PartitionKey,
-    /// Its bytes.
     pub batch: CheckedBatch,
 }
 
-/// What became of one batch.
+/// The result of appending one batch.
 pub struct ProduceResult {
-    /// Its row in the request.
+    /// The index of the partition entry in the request.
     pub row: usize,
-    /// Where it stands, or why it was refused.
     pub outcome: Result<Produced, Refusal>,
 }
 
@@ -96,39 +92,34 @@ pub struct ReplicaFetchRequest {
     pub reply: Reply<Vec<ReplicaReadResult>>,
 }
 
-/// What the checkpoint files are to hold of one shard.
+/// One shard's contribution to the checkpoint files.
 #[derive(Clone, Default, Debug)]
 pub struct ShardCheckpoint {
-    /// Its open logs.
+    /// One entry per open log.
     pub rows: Vec<CheckpointRow>,
-    /// Every log that the metadata wants here was opened. Until then what the files held at the start stays for the others.
+    /// Whether every log that is assigned to the shard has been opened. Until then, the entries from startup are kept
+    /// for the others.
     pub is_complete: bool,
 }
 
-/// One partition's row in the checkpoint files.
+/// One partition's entry in the checkpoint files.
 #[derive(Clone, Debug)]
 pub struct CheckpointRow {
-    /// Name of its topic.
     pub topic: String,
-    /// Its number.
     pub partition: PartitionIndex,
-    /// Everything below survives a power loss.
+    /// The offset below which the log is synced to disk.
     pub recovery_point: Offset,
-    /// First offset of the log.
     pub log_start: Offset,
-    /// What is committed.
     pub high_watermark: Offset,
 }
 
-/// One log on the disk.
+/// One log's entry in a DescribeLogDirs response.
 #[derive(Clone, Debug)]
 pub struct LogSize {
-    /// Name of its topic.
     pub topic: String,
-    /// Its number.
     pub partition: PartitionIndex,
-    /// Bytes of its segments.
+    /// The total size of the log's segments.
     pub bytes: u64,
-    /// Committed records that it lacks.
+    /// The number of committed records that the log is missing.
     pub lag: i64,
 }

@@ -1,13 +1,9 @@
-//! Batches of a producer are taken in the order in which it sent them, also around a refusal.
+//! Preserves the order of an idempotent producer's batches after one of them was rejected.
 //!
-//! Path: `inbox` asks `refusal` before a partition is offered a batch, and tells what it refused.
-//!
-//! A producer has several batches under way. Where the first is refused for a reason that passes (the leadership is about to begin,
-//! replicas are missing) and the second comes when it has passed, the second is out of order. Clients take that for a lost batch and
-//! begin anew with another epoch; what an earlier leader had taken of the first one then stands twice. So whatever follows a refused
-//! batch is refused like it, until that batch comes again.
-//!
-//! Invariant: nobody is refused for this reason for longer than `IN_TURN_MAX` after the batch that was refused first.
+//! A producer has several batches in flight. If the first is rejected with a retriable error and the condition clears
+//! before the second arrives, the second is out of order. Clients treat that as a lost batch and bump their producer
+//! epoch, which duplicates the first batch if an earlier leader had appended it. Later batches are therefore rejected
+//! with the same error until the first one is retried, but for no longer than [`RETRY_WINDOW`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,14 +16,14 @@ use sakia_protocol::batch::BatchProducer;
 use sakia_protocol::ids::{PartitionKey, ProducerEpoch, ProducerId};
 use sakia_protocol::planted::{Planted, is_planted};
 
-/// Producers of a shard with a refused batch that are remembered. At the bound further ones are not: they may be told out of order.
+/// The maximum number of tracked producers per shard. Further producers may get `OUT_OF_ORDER_SEQUENCE_NUMBER`.
 const IN_TURN_PRODUCERS_MAX: usize = 10_000;
 
-/// How long a producer's later batches are refused after one that was: clients send that one again within a second
-/// (`retry.backoff.max.ms`). Whoever gave it up is out of order from then on, as it is in Kafka.
+/// How long the guard waits for a rejected batch to be retried. Clients retry within a second (`retry.backoff.max.ms`).
+/// A producer that has abandoned the batch is out of order afterwards, as in Kafka.
 const IN_TURN_MAX: Duration = Duration::from_secs(5);
 
-/// A batch that is to come again before its producer's later ones.
+/// A batch that must be retried before its producer's later batches are accepted.
 #[derive(Clone, Copy, Debug)]
 struct Refused {
     epoch: ProducerEpoch,
@@ -36,15 +32,16 @@ struct Refused {
     until: Moment,
 }
 
-/// Producers of one shard that had a batch refused.
+/// Tracks the producers of one shard that have a rejected batch.
 #[derive(Default)]
 pub(super) struct ProducerOrderGuard {
     refused: RefCell<BTreeMap<(PartitionKey, ProducerId), Refused>>,
 }
 
 impl ProducerOrderGuard {
-    /// Why a batch is refused before its partition is asked: one that was sent before it was refused for this. `is_past` says whether the log
-    /// has that one by now, from another leader.
+    /// Returns the error with which an earlier batch of this producer was rejected, if that batch is still missing.
+    ///
+    /// `is_in_log` reports whether the log has since received that batch from another leader.
     pub(super) fn check(
         &self,
         key: PartitionKey,
@@ -67,7 +64,7 @@ impl ProducerOrderGuard {
         is_at_or_after(sequence, first.sequence).then_some(first.code)
     }
 
-    /// A partition refused a batch.
+    /// Records that a batch was rejected with `code`.
     pub(super) fn record_rejection(
         &self,
         key: PartitionKey,
@@ -93,7 +90,7 @@ impl ProducerOrderGuard {
     }
 }
 
-/// Whether a client sends the same batch again after this code.
+/// Returns whether a client retries the same batch after this error.
 fn passes(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::NotEnoughReplicas | ErrorCode::KafkaStorageError)
 }
@@ -119,19 +116,19 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_a_refused_batch_is_refused_until_that_one_comes_again() {
+    fn later_batches_are_rejected_until_the_rejected_one_is_retried() {
         let turn = ProducerOrderGuard::default();
         turn.record_rejection(KEY, sent(1, 0, 10), CODE, at(0));
         turn.record_rejection(KEY, sent(1, 0, 14), CODE, at(0));
         assert_eq!(turn.check(KEY, sent(1, 0, 14), at(1), |_| false), Some(CODE));
-        assert_eq!(turn.check(KEY, sent(1, 0, 6), at(1), |_| false), None, "sent before it");
+        assert_eq!(turn.check(KEY, sent(1, 0, 6), at(1), |_| false), None, "the batch precedes the rejected one");
         assert_eq!(turn.check(KEY, sent(2, 0, 14), at(1), |_| false), None, "another producer");
         assert_eq!(turn.check(KEY, sent(1, 0, 10), at(1), |_| false), None);
         assert_eq!(turn.check(KEY, sent(1, 0, 14), at(1), |_| false), None);
     }
 
     #[test]
-    fn a_producer_that_begins_anew_or_gave_a_batch_up_is_not_held() {
+    fn new_producer_epoch_or_expired_window_ends_the_rejection() {
         let turn = ProducerOrderGuard::default();
         turn.record_rejection(KEY, sent(1, 0, 10), CODE, at(0));
         assert_eq!(turn.check(KEY, sent(1, 1, 0), at(1), |_| false), None);
@@ -140,15 +137,15 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_another_leader_took_meanwhile_holds_nobody() {
+    fn batch_replicated_from_another_leader_ends_the_rejection() {
         let turn = ProducerOrderGuard::default();
         turn.record_rejection(KEY, sent(1, 0, 10), CODE, at(0));
         assert_eq!(turn.check(KEY, sent(1, 0, 14), at(1), |first| first.base_sequence == Some(10)), None);
-        assert_eq!(turn.check(KEY, sent(1, 0, 18), at(1), |_| false), None, "it is forgotten");
+        assert_eq!(turn.check(KEY, sent(1, 0, 18), at(1), |_| false), None, "the entry was removed");
     }
 
     #[test]
-    fn sequences_begin_again_after_the_largest() {
+    fn sequence_numbers_wrap_around() {
         let turn = ProducerOrderGuard::default();
         turn.record_rejection(KEY, sent(1, 0, i32::MAX - 1), CODE, at(0));
         assert_eq!(turn.check(KEY, sent(1, 0, 3), at(1), |_| false), Some(CODE));
@@ -156,14 +153,14 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_can_never_be_taken_holds_nobody() {
+    fn non_retriable_error_does_not_block_later_batches() {
         let turn = ProducerOrderGuard::default();
         turn.record_rejection(KEY, sent(1, 0, 10), ErrorCode::RecordListTooLarge, at(0));
         assert_eq!(turn.check(KEY, sent(1, 0, 14), at(1), |_| false), None);
     }
 
     #[test]
-    fn at_the_bound_those_whose_time_has_passed_go() {
+    fn expired_entries_are_evicted_at_the_limit() {
         let turn = ProducerOrderGuard::default();
         let producers = i64::try_from(IN_TURN_PRODUCERS_MAX).unwrap();
         for id in 0..=producers {
