@@ -174,8 +174,8 @@ impl LogDirHandle {
         self.checkpoint_requests.send(reply).await.is_ok() && written.await.is_some()
     }
 
-    /// Reports a log error, and stops the process if the directory has failed (R6). A broker has only one log directory,
-    /// so it could serve nothing anyway.
+    /// Reports a log error, and stops the process if the directory has failed (R6). A broker has only one log
+    /// directory, so it could serve nothing anyway.
     pub(crate) fn report_error(&self, key: PartitionKey, error: &LogError) {
         match error {
             LogError::Closed => {}

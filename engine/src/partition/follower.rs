@@ -329,7 +329,8 @@ impl Follower {
     pub(super) fn update_fetcher(&self, partition: &Partition) {
         let state = &self.state;
         if !self.is_current(partition) || !state.may_ask() {
-            // A truncation, or a write of records from an earlier leader, is in progress. It sends the update when done.
+            // A truncation, or a write of records from an earlier leader, is in progress. It sends the update when
+            // done.
             return;
         }
         let fetch_offset = if is_planted(Planted::MemoryEndReported) { state.appended() } else { state.stored() };
@@ -367,7 +368,8 @@ fn append(log: &Log, slice: &FetchedSlice, source: Source) -> Result<Offset, Rep
 
 /// Returns the batches of `records` that the log does not contain yet.
 ///
-/// A batch is skipped only if the log has it in the same leader epoch, because an offset and an epoch identify a record.
+/// A batch is skipped only if the log has it in the same leader epoch, because an offset and an epoch identify a
+/// record.
 pub(super) fn missing_batches(
     log: &Log,
     records: &Bytes,

@@ -34,8 +34,8 @@ impl Partition {
         Ok(result)
     }
 
-    /// Scans from `offset` until all of `transactions` have ended, and returns those that were aborted. Returns `None` if
-    /// a marker is not committed yet.
+    /// Scans from `offset` until all of `transactions` have ended, and returns those that were aborted. Returns `None`
+    /// if a marker is not committed yet.
     ///
     /// # Errors
     /// Returns the log's error if a read fails.

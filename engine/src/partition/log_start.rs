@@ -1,8 +1,8 @@
 //! The log start offset: DeleteRecords advances it on the leader, and followers adopt it from fetch responses.
 //!
-//! A replica reports a log start offset only after it has been checkpointed, and a leader whose log is in the remote WAL
-//! also records it in the cluster metadata. Otherwise a restart or a recovery from the bucket could bring back records
-//! whose deletion was acknowledged.
+//! A replica reports a log start offset only after it has been checkpointed, and a leader whose log is in the remote
+//! WAL also records it in the cluster metadata. Otherwise a restart or a recovery from the bucket could bring back
+//! records whose deletion was acknowledged.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use super::role::Role;
 const LOW_WATERMARK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Partition {
-    /// Deletes the records below `offset`, or below the high watermark if it is `None`. Returns the low watermark, which
-    /// is the smallest log start offset of all live replicas, once it has reached that offset.
+    /// Deletes the records below `offset`, or below the high watermark if it is `None`. Returns the low watermark,
+    /// which is the smallest log start offset of all live replicas, once it has reached that offset.
     ///
     /// # Errors
     /// Fails if this replica is not the leader, if `offset` is above the high watermark, or after `max_wait`.

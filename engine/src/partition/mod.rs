@@ -16,8 +16,8 @@
 //! - One writer task per partition drives the log's writes, and `on_written` performs everything that a write enables.
 //! - Every role change and every follower truncation starts a new generation. An asynchronous result carries the
 //!   generation in which it was requested, and is dropped if that generation has ended (R7).
-//! - The role is never borrowed across an `.await`. Methods of `Leader` and `Follower` run while it is borrowed, so they
-//!   use only those parts of the partition that do not depend on the role.
+//! - The role is never borrowed across an `.await`. Methods of `Leader` and `Follower` run while it is borrowed, so
+//!   they use only those parts of the partition that do not depend on the role.
 
 pub(crate) mod aborted_transactions;
 mod append;

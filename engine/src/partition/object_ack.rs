@@ -172,8 +172,8 @@ impl Leader {
         }
     }
 
-    /// Stops waiting for a slow bucket during a switch of the ack mode, as long as replicas may still acknowledge alone.
-    /// The WAL epoch then has to converge again (R19).
+    /// Stops waiting for a slow bucket during a switch of the ack mode, as long as replicas may still acknowledge
+    /// alone. The WAL epoch then has to converge again (R19).
     pub(super) fn maybe_bypass_slow_bucket(&mut self, partition: &Partition) {
         let is_awaited =
             |epoch: WalEpochProgress| epoch.phase == Phase::Open && epoch.durable_end < partition.log.appended();
@@ -308,8 +308,8 @@ impl Partition {
         (!epoch.is_closing() && epoch.is_next_record_cold(&self.log)).then_some(epoch.enqueued_end)
     }
 
-    /// Restarts the WAL epoch's uploads at `offset`, because retention has deleted the records below it. This is allowed
-    /// only while nothing relies on the WAL epoch and no range is in flight.
+    /// Restarts the WAL epoch's uploads at `offset`, because retention has deleted the records below it. This is
+    /// allowed only while nothing relies on the WAL epoch and no range is in flight.
     pub(crate) fn skip_deleted_records(&self, offset: Offset) -> QueueSpace {
         let mut leader = self.leader_mut();
         let epoch = leader.as_mut().and_then(|leader| leader.wal_epoch.as_mut());

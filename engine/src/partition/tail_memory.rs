@@ -40,7 +40,8 @@ impl TailMemory {
         self.users.borrow_mut().remove(key);
     }
 
-    /// Releases the tails of idle logs. Returns whether that freed memory, in which case a failed append may be retried.
+    /// Releases the tails of idle logs. Returns whether that freed memory, in which case a failed append may be
+    /// retried.
     pub(super) fn reclaim(&self) -> bool {
         let now = now();
         if self.last_reclaim.get().is_some_and(|last| now - last < RECLAIM_INTERVAL) {

@@ -136,13 +136,13 @@ impl Partition {
     /// Empties a follower's log that cannot be truncated because the records below the truncation offset are corrupt.
     ///
     /// The diverging records are still in the log, so the follower cannot fetch. It must not empty its log at once
-    /// either, because the controller could elect it as a replica that has every acknowledged record. It therefore waits
-    /// until the leader has removed it from the ISR, which takes `replica.lag.time.max.ms`.
+    /// either, because the controller could elect it as a replica that has every acknowledged record. It therefore
+    /// waits until the leader has removed it from the ISR, which takes `replica.lag.time.max.ms`.
     ///
     /// The wait ends with the generation. The next role then encounters the same corruption.
     async fn replace_corrupt_log(self: &Rc<Self>, generation: u64, error: &LogError) {
         let (topic, partition) = (&self.topic, self.key.partition);
-        error!(%topic, %partition, %error, "failed to truncate log; it will be replaced once this replica is out of sync");
+        error!(%topic, %partition, %error, "failed to truncate log; replacing it once the replica is out of sync");
         let mut since_logged = Duration::ZERO;
         loop {
             if generation != self.generation.get() || self.context.lifecycle.is_stopping() {

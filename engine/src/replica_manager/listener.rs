@@ -17,7 +17,8 @@ pub trait ReplicaListener {
     /// The partition is the leader in `epoch`. This may be repeated for the same epoch.
     fn on_become_leader(self: Rc<Self>, _partition: &Rc<Partition>, _epoch: LeaderEpoch) {}
 
-    /// The partition is not, or is about to stop being, the leader. This is also called if it was not the leader before.
+    /// The partition is not, or is about to stop being, the leader. This is also called if it was not the leader
+    /// before.
     fn on_resign_leadership(self: Rc<Self>, _key: PartitionKey) {}
 
     /// The topic's config was applied to an open partition. The config may be unchanged.

@@ -79,8 +79,8 @@ impl FolderState {
 }
 
 impl ReplicaManager {
-    /// Returns a partition with its current config, and opens its log if necessary. Returns `None` if the topic no longer
-    /// exists.
+    /// Returns a partition with its current config, and opens its log if necessary. Returns `None` if the topic no
+    /// longer exists.
     pub(super) async fn open_partition(self: &Rc<Self>, key: PartitionKey) -> Result<Option<Rc<Partition>>, LogError> {
         let Some(topic) = self.with_image(|image| image.topic(&key.topic_id).cloned()) else { return Ok(None) };
         if topic.is_tiered() && !self.context.remote_reader.is_set() {
@@ -122,7 +122,7 @@ impl ReplicaManager {
                 self.wait_for_release(PartitionKey { topic_id, ..key }).await?;
                 // The directory still exists if its topic was deleted while this broker was not running.
                 if topic_of(&path).await.map_err(open_error)?.is_some() {
-                    warn!(dir = %path.display(), %topic_id, "marking the directory of an earlier topic with this name as stray");
+                    warn!(dir = %path.display(), %topic_id, "marking a deleted topic's directory as stray");
                     set_aside(&self.log_dir.path, dir, wall_clock_ms()).await.map_err(open_error)?;
                     self.log_dir.deleted.fetch_add(1, Ordering::AcqRel);
                 }
@@ -149,8 +149,8 @@ impl ReplicaManager {
 
     /// Waits until the shard that owns a deleted topic's partition no longer uses its directory.
     ///
-    /// This cannot deadlock. That partition's removal was queued before the new topic was created, and waits at most for
-    /// the partition to finish opening. A chain of waits therefore leads to ever older topics.
+    /// This cannot deadlock. That partition's removal was queued before the new topic was created, and waits at most
+    /// for the partition to finish opening. A chain of waits therefore leads to ever older topics.
     async fn wait_for_release(self: &Rc<Self>, key: PartitionKey) -> Result<(), LogError> {
         let (reply, released) = oneshot();
         let is_delivered = self.deliver(self.placement.owner(&key), ReplicaMessage::Release { key, reply }).await;

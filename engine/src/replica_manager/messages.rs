@@ -33,8 +33,8 @@ pub enum ReplicaMessage {
     Checkpoint { reply: Reply<ShardCheckpoint> },
     /// Returns the sizes of this shard's logs.
     LogSizes { reply: Reply<Vec<LogSize>> },
-    /// Advances the log start offset of a leader partition to `before`, or to the high watermark if `None`. Responds with
-    /// the low watermark once all live replicas have reached it.
+    /// Advances the log start offset of a leader partition to `before`, or to the high watermark if `None`. Responds
+    /// with the low watermark once all live replicas have reached it.
     DeleteRecords { key: PartitionKey, before: Option<Offset>, limit: Duration, reply: Reply<Result<Offset, Refusal>> },
 }
 

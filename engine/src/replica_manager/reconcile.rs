@@ -3,9 +3,9 @@
 //! Removals run first and one at a time, because a new topic may reuse the directory name of a deleted one. Role
 //! changes run concurrently. When nothing is left, the shard publishes the metadata index that it has applied.
 //!
-//! A partition becomes leader only under an unfenced registration of this broker in the current image, so it never leads
-//! in an epoch that was assigned to an earlier registration (R2). A removal waits only for the disk, so a task that
-//! waits for its directory always gets it.
+//! A partition becomes leader only under an unfenced registration of this broker in the current image, so it never
+//! leads in an epoch that was assigned to an earlier registration (R2). A removal waits only for the disk, so a task
+//! that waits for its directory always gets it.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -161,8 +161,8 @@ impl ReplicaManager {
         Ok(())
     }
 
-    /// Retries with backoff, unless the whole log directory has failed. Other partitions stay available, and an operator
-    /// who repairs the files does not have to restart the broker.
+    /// Retries with backoff, unless the whole log directory has failed. Other partitions stay available, and an
+    /// operator who repairs the files does not have to restart the broker.
     fn on_reconcile_failed(self: &Rc<Self>, key: PartitionKey, error: &LogError) {
         if self.context.lifecycle.is_stopping() {
             return;

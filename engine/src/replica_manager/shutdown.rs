@@ -20,8 +20,8 @@ impl ReplicaManager {
     /// Stops accepting produces and transfers each leadership as soon as a successor is ready, because the broker is
     /// shutting down or registering again.
     ///
-    /// Responds once everything that was appended is committed, so that not even acks=1 records are lost. The controller
-    /// elects leaders for the partitions that are still led here when the broker leaves.
+    /// Responds once everything that was appended is committed, so that not even acks=1 records are lost. The
+    /// controller elects leaders for the partitions that are still led here when the broker leaves.
     pub(super) fn transfer_all_leaderships(&self, reply: Reply<()>) {
         self.context.lifecycle.begin_leadership_transfer();
         let partitions = self.partitions();
