@@ -262,8 +262,9 @@ impl<T, U> Port<U> for Mapped<T, U> {
 impl<T: Send> Sender<T> {
     /// Returns a sender of `U` into the same mailbox.
     ///
-    /// `wrap` is applied only after the mailbox has accepted a value, so a failed send returns the original `U`. It runs
-    /// under the mailbox's lock and is meant to be an enum constructor. Sending through the result does not allocate.
+    /// `wrap` is applied only after the mailbox has accepted a value, so a failed send returns the original `U`. It
+    /// runs under the mailbox's lock and is meant to be an enum constructor. Sending through the result does not
+    /// allocate.
     #[must_use]
     pub fn map<U: 'static>(&self, wrap: fn(U) -> T) -> Sender<U>
     where

@@ -153,7 +153,10 @@ impl Loader {
             let Some(key) = placed.record.key else { return };
             let value = placed.record.value.map(Bytes::copy_from_slice);
             if let Err(error) = coordinator.replay(&Bytes::copy_from_slice(key), value.as_ref()) {
-                warn!(partition = %index, offset = %placed.offset, %error, "skipping an invalid record in the offsets topic");
+                warn!(
+                    partition = %index, offset = %placed.offset, %error,
+                    "skipping an invalid record in the offsets topic"
+                );
             }
         });
         if let Err(error) = read {

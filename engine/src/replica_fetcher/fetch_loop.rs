@@ -121,7 +121,10 @@ fn warn_if_unreachable(peer: &Peer, ended: &SessionEnd, since: Moment) -> Option
         return Some(since);
     }
     let address = peer.address();
-    warn!(host = address.host, port = address.port, error = %error, "failed to establish a replica fetch session at the leader's advertised address");
+    warn!(
+        host = address.host, port = address.port, error = %error,
+        "failed to establish a replica fetch session at the leader's advertised address"
+    );
     Some(now())
 }
 
