@@ -170,14 +170,14 @@ pub(super) async fn run(start: ShardStart) {
         shard.tiered.as_deref(),
     );
     let settings = &start.settings;
-    let config = AcceptorConfig {
+    let acceptor_config = AcceptorConfig {
         limits: ConnectionLimits { request_bytes_max: settings.request_bytes_max, idle_max: settings.idle_max },
         max_connections: settings.connections_max,
         open_connections: start.connections,
         next_connection_id: start.sessions,
         metrics: Some(start.metrics.api.sockets.clone()),
     };
-    let acceptor = Acceptor::new(BrokerApi::new(Rc::new(context)), config);
+    let acceptor = Acceptor::new(BrokerApi::new(Rc::new(context)), acceptor_config);
     for address in start.listen {
         match Listener::bind(address) {
             Ok(listener) => spawn(Class::Foreground, acceptor.clone().run(listener)).detach(),

@@ -1,5 +1,6 @@
-//! Claims about owner shards, told what to do by messages as in a process: roles that change in the middle of something,
-//! topics that come again under an old name, what the controller says of an ISR.
+//! Simulator tests that drive a broker's shards through their mailboxes and client sockets.
+//!
+//! They cover role changes during other operations, recreated topics, ISR changes, request validation and metrics.
 
 mod runs;
 
@@ -77,12 +78,12 @@ use crate::server::shard::{ShardStart, run};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const ME: BrokerId = BrokerId::new(1);
-/// Its fetcher lives on shard 0 of two.
+/// The other broker. Its replica fetcher runs on shard 0 of the two shards.
 const OTHER: BrokerId = BrokerId::new(2);
 const TOPIC: &str = "orders";
 const PORT: u16 = 9092;
 
-/// Shards of one broker; those that are not real are played by the test.
+/// A handle to the shards of the broker under test, both real and stubbed.
 #[derive(Clone)]
 struct Broker {
     mailboxes: Mailboxes,
@@ -105,25 +106,25 @@ struct Rig {
     world: World,
     machine: Machine,
     broker: Broker,
-    /// Of the shards that the test plays.
+    /// The inboxes of the stubbed shards, which the test reads itself.
     played: Vec<Receiver<ShardMessage>>,
-    /// Index that each real shard has applied.
+    /// The metadata index that each real shard has applied.
     applied: Vec<Arc<AtomicI64>>,
     control: Option<Receiver<ControlMessage>>,
     registry: Registry,
-    /// What the last shard, which is always real, had the checkpoint files say.
+    /// The latest checkpoint of the last shard, which is always a real shard.
     saved: Rc<RefCell<ShardCheckpoint>>,
-    /// No more checkpoints are written.
+    /// When set, checkpoint requests are no longer served, as during shutdown.
     is_ending: Rc<Cell<bool>>,
 }
 
 impl Rig {
-    /// A broker of two shards, of which the last `real` are real.
+    /// Starts a broker with two shards. The last `real_shards` of them run, and the others are stubbed.
     fn new(real: usize, folder: FolderState) -> Self {
         Self::beside(None, real, folder)
     }
 
-    /// The same with a combiner, which the test plays.
+    /// Like [`Self::new`], but with an optional mailbox for a combiner that the test stubs.
     fn beside(combiner: Option<Sender<CombinerMessage>>, real: usize, folder: FolderState) -> Self {
         let world = World::new(7);
         let machine = world.machine("broker");
@@ -207,7 +208,7 @@ fn epoch(number: i32) -> LeaderEpoch {
     LeaderEpoch::new(number)
 }
 
-/// A key of a topic whose first partition lies on this shard. Keys of other numbers differ.
+/// Returns partition 0 of a topic id that is placed on `shard`. Each `number` gives a different topic id.
 fn key_on(shard: usize, number: u8) -> PartitionKey {
     let keys = (0..=u8::MAX).map(|filler| {
         let mut id = [filler; 16];
@@ -244,7 +245,7 @@ fn topic_of(id: Uuid, partitions: Vec<PartitionImage>) -> Event {
     Event::from(TopicCreated { topic: Arc::new(topic) })
 }
 
-/// A cluster of both brokers, active, and what the events bring.
+/// Returns a metadata image with both brokers active and `events` applied.
 fn image(events: &[Event]) -> Arc<Image> {
     let mut image = Image::default();
     for (broker, host) in [(ME, "broker"), (OTHER, "other")] {
@@ -280,14 +281,14 @@ fn batch(records: i64) -> CheckedBatch {
     batch.build()
 }
 
-/// One batch as a leader sends it.
+/// Returns one batch with its offsets and leader epoch assigned, as a leader sends it to followers.
 fn replicated(records: i64, base: i64, leader_epoch: i32) -> Bytes {
     batch(records).place(at(base), epoch(leader_epoch), StampedTime::FromRecords).to_bytes()
 }
 
 impl Broker {
     async fn tell(&self, shard: usize, message: impl Into<ShardMessage>) {
-        assert!(self.mailboxes.shards[shard].send(message.into()).await.is_ok(), "the shard runs");
+        assert!(self.mailboxes.shards[shard].send(message.into()).await.is_ok(), "the shard stopped");
     }
 
     async fn image(&self, shards: &[usize], events: &[Event]) {
@@ -301,7 +302,7 @@ impl Broker {
         self.tell(shard, ClusterUpdate::Delta { index: MetadataIndex::new(index), events: events.into() }).await;
     }
 
-    /// Produces one batch, as soon as the partition is led.
+    /// Produces one batch, and retries until this broker is the partition's leader.
     async fn produce(&self, key: PartitionKey, records: i64, acks: Acks) -> Result<Produced, Refusal> {
         let shard = Placement::new(2).owner(&key).index();
         loop {
@@ -309,7 +310,7 @@ impl Broker {
             let batches = vec![ProduceBatch { row: 0, key, batch: batch(records) }];
             let order = ProduceOrder { batches, acks, timeout: Duration::from_millis(500), reply };
             self.tell(shard, ReplicaMessage::Produce(order)).await;
-            let outcome = answer.await.expect("the shard runs").remove(0).outcome;
+            let outcome = answer.await.expect("the shard stopped").remove(0).outcome;
             match outcome {
                 Err(refusal) if refusal.code == ErrorCode::NotLeaderOrFollower => {
                     sleep(Duration::from_millis(5)).await;
@@ -347,25 +348,25 @@ impl Broker {
                     reply,
                 };
                 self.tell(shard, ReplicaMessage::ConsumerFetch(request)).await;
-                response.await.expect("the shard runs").remove(0).data
+                response.await.expect("the shard stopped").remove(0).data
             }
             Reader::Replica(replica) => {
                 let (reply, response) = oneshot();
                 let request = ReplicaFetchRequest { reads, bytes_max, replica, waiter: None, reply };
                 self.tell(shard, ReplicaMessage::ReplicaFetch(request)).await;
-                response.await.expect("the shard runs").remove(0).data
+                response.await.expect("the shard stopped").remove(0).data
             }
         }
     }
 
-    /// Hands on what the leader of a followed partition sent.
+    /// Delivers a leader's fetch response data to the follower partition, as the replica fetcher would.
     async fn replicate(&self, followed: &Followed, what: ReplicatedBytes) {
         let Followed { key, generation, leader_epoch, .. } = *followed;
         let rows = vec![Replicated { key, generation, leader_epoch, what }];
         self.tell(followed.shard.index(), ReplicaMessage::Replicated(rows)).await;
     }
 
-    /// Hands on records of a leader whose log starts at 0, and what it has committed.
+    /// Delivers the high watermark `committed`, a log start offset of 0, and `records` to the follower partition.
     async fn replicate_records(&self, followed: &Followed, records: Bytes, committed: i64) {
         let news = ReplicatedBytes::News { high_watermark: at(committed), log_start: at(0) };
         self.replicate(followed, news).await;
@@ -373,17 +374,17 @@ impl Broker {
     }
 }
 
-/// The next word to the fetcher of a partition that is followed.
+/// Waits for the next fetch state that a follower partition sends to its replica fetcher.
 async fn follows(fetchers: &mut Receiver<ShardMessage>) -> Followed {
     loop {
-        let message = fetchers.recv().await.expect("the shard runs");
+        let message = fetchers.recv().await.expect("the shard stopped");
         if let ShardMessage::Fetcher(FetcherUpdate { message: FetcherMessage::Follow(followed), .. }) = message {
             return followed;
         }
     }
 }
 
-/// The same once the log is stored up to there.
+/// Waits for a fetch state whose written offset has reached `end`.
 async fn follows_to(fetchers: &mut Receiver<ShardMessage>, end: Offset) -> Followed {
     loop {
         let followed = follows(fetchers).await;
@@ -414,7 +415,7 @@ fn replica(number: u64) -> Reader {
 }
 
 #[test]
-fn a_leadership_that_comes_in_the_middle_of_a_cut_begins_behind_it() {
+fn follower_elected_during_truncation_appends_at_truncated_end() {
     let mut rig = Rig::new(1, FolderState::new("/data".into()));
     let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
     let disk = rig.machine.disk();
@@ -423,7 +424,7 @@ fn a_leadership_that_comes_in_the_middle_of_a_cut_begins_behind_it() {
         broker.image(&[1], &[topic(key, record(OTHER, 0, 0, &[ME, OTHER]))]).await;
         let followed = follows(&mut fetchers).await;
         let records = [replicated(5, 0, 0), replicated(5, 5, 0)].concat();
-        // Everything was committed once; the next leader was elected uncleanly and has only half of it.
+        // All ten records were committed, but the next leader was elected uncleanly and has only five.
         broker.replicate_records(&followed, records.into(), 10).await;
         let followed = loop {
             let followed = follows(&mut fetchers).await;
@@ -437,16 +438,17 @@ fn a_leadership_that_comes_in_the_middle_of_a_cut_begins_behind_it() {
         let leads = PartitionChanged { key, partition: record(ME, 1, 1, &[ME, OTHER]) };
         broker.delta(1, 3, vec![Event::from(leads)]).await;
         disk.slow(Duration::ZERO);
-        let produced = broker.produce(key, 3, Acks::Leader).await.expect("it is stored");
+        let produced = broker.produce(key, 3, Acks::Leader).await.expect("produce failed");
         assert_eq!(produced.base, at(5));
-        let unanswered = broker.produce(key, 1, Acks::All).await.expect_err("the other replica has nothing of it");
+        let unanswered =
+            broker.produce(key, 1, Acks::All).await.expect_err("acks=all should time out while the follower lags");
         assert_eq!(unanswered.code, ErrorCode::RequestTimedOut);
-        assert_eq!(broker.fetch(key, 5, consumer()).await.records.len(), 0, "nothing of it is committed");
+        assert_eq!(broker.fetch(key, 5, consumer()).await.records.len(), 0, "the new records must not be committed");
     });
 }
 
 #[test]
-fn the_checkpoint_of_a_cut_names_nothing_behind_it() {
+fn checkpoint_after_truncation_does_not_exceed_log_end() {
     let mut rig = Rig::new(1, FolderState::new("/data".into()));
     let (broker, mut fetchers, saved) = (rig.broker.clone(), rig.played.remove(0), rig.saved.clone());
     let key = key_on(1, 1);
@@ -457,18 +459,18 @@ fn the_checkpoint_of_a_cut_names_nothing_behind_it() {
         broker.replicate_records(&followed, records.into(), 10).await;
         followed = follows_to(&mut fetchers, at(10)).await;
         assert_eq!(broker.fetch(key, 0, consumer()).await.high_watermark, Some(at(10)));
-        // The leader was elected uncleanly, and has only half of what was committed.
+        // The leader was elected uncleanly and has only half of the committed records.
         broker.replicate(&followed, ReplicatedBytes::Diverging { epoch: epoch(0), end: at(5) }).await;
         while followed.stored > at(5) {
             followed = follows(&mut fetchers).await;
         }
         let marks: Vec<Offset> = saved.borrow().rows.iter().map(|row| row.high_watermark).collect();
-        assert_eq!(marks, [at(5)], "a start after a kill would miss what lies between");
+        assert_eq!(marks, [at(5)], "after a crash, a higher checkpoint would cover truncated offsets");
     });
 }
 
 #[test]
-fn nothing_is_appended_behind_a_cut_whose_checkpoint_is_not_written_any_more() {
+fn follower_does_not_fetch_after_truncation_until_checkpoint_is_written() {
     let mut rig = Rig::new(1, FolderState::new("/data".into()));
     let (broker, mut fetchers, is_ending) = (rig.broker.clone(), rig.played.remove(0), rig.is_ending.clone());
     let key = key_on(1, 1);
@@ -481,12 +483,12 @@ fn nothing_is_appended_behind_a_cut_whose_checkpoint_is_not_written_any_more() {
         is_ending.set(true);
         broker.replicate(&followed, ReplicatedBytes::Diverging { epoch: epoch(0), end: at(5) }).await;
         let silence = timeout(Duration::from_secs(5), follows(&mut fetchers)).await;
-        assert!(silence.is_err(), "the files still say that it reaches further");
+        assert!(silence.is_err(), "fetching must not resume while the checkpoint is stale");
     });
 }
 
 #[test]
-fn a_replica_whose_log_is_damaged_below_a_cut_begins_anew_once_it_may_not_be_elected() {
+fn replica_corrupt_below_truncation_point_resets_only_when_not_electable() {
     let mut rig = Rig::new(1, FolderState::new("/data".into()));
     let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
     let disk = rig.machine.disk();
@@ -498,31 +500,31 @@ fn a_replica_whose_log_is_damaged_below_a_cut_begins_anew_once_it_may_not_be_ele
             broker.replicate_records(&followed, replicated(5, base, 0), 5).await;
             followed = follows_to(&mut fetchers, at(base + 5)).await;
         }
-        // The length of the first batch.
+        // Corrupt the length field of the first batch.
         disk.damage("/data/orders-0/00000000000000000000.log", 8, &[0xff; 4]).unwrap();
         broker.replicate(&followed, ReplicatedBytes::Diverging { epoch: epoch(0), end: at(5) }).await;
         let silence = timeout(Duration::from_secs(70), follows(&mut fetchers)).await;
-        assert!(silence.is_err(), "it is in sync and may be elected: an empty log must not lead");
+        assert!(silence.is_err(), "an ISR member can be elected, so it must not reset its log");
         let eligible = PartitionImage { elr: vec![ME], ..record(OTHER, 0, 1, &[OTHER]) };
         broker.delta(1, 3, vec![Event::from(PartitionChanged { key, partition: eligible })]).await;
         let silence = timeout(Duration::from_secs(5), follows(&mut fetchers)).await;
-        assert!(silence.is_err(), "nor while it is eligible although it is not in sync");
+        assert!(silence.is_err(), "an eligible leader replica must not reset its log either");
         let left = PartitionChanged { key, partition: record(OTHER, 0, 2, &[OTHER]) };
         broker.delta(1, 4, vec![Event::from(left)]).await;
         let followed = follows(&mut fetchers).await;
         assert_eq!((followed.stored, followed.last_epoch), (at(0), None));
         broker.replicate_records(&followed, replicated(5, 0, 0), 5).await;
-        assert_eq!(follows(&mut fetchers).await.stored, at(5), "it is a replica again");
+        assert_eq!(follows(&mut fetchers).await.stored, at(5), "replication should resume");
     });
     assert!(!rig.broker.failure.is_raised());
 }
 
-/// How long a shard needs to open so many logs of one topic on a slow disk.
+/// Measures how long one shard takes to open `partitions` logs on a slow disk.
 fn opening_takes(partitions: usize) -> Duration {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let (broker, applied) = (rig.broker.clone(), rig.applied[1].clone());
     rig.machine.disk().slow(Duration::from_millis(20));
-    // All on one shard, by picking topics: each has one partition.
+    // Single-partition topics with chosen ids place all logs on one shard.
     let keys = (1..=u8::try_from(partitions).unwrap()).map(|number| key_on(1, number));
     let created = keys.map(|key| {
         let name = format!("topic-{}", key.topic_id.as_bytes()[0]);
@@ -540,14 +542,14 @@ fn opening_takes(partitions: usize) -> Duration {
 }
 
 #[test]
-fn logs_are_opened_several_at_a_time() {
+fn logs_are_opened_concurrently() {
     let (one, many) = (opening_takes(1), opening_takes(32));
-    assert!(one > Duration::from_millis(100), "the disk is slow: {one:?}");
-    assert!(many < one * 6, "32 logs, 8 at a time: {many:?}, one takes {one:?}");
+    assert!(one > Duration::from_millis(100), "the disk should be slow, but one log opened in {one:?}");
+    assert!(many < one * 6, "opening 32 logs, 8 at a time, took {many:?}; one took {one:?}");
 }
 
 #[test]
-fn a_log_that_could_not_be_opened_is_tried_again_and_others_are_served_meanwhile() {
+fn failed_log_open_is_retried_while_other_logs_are_served() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let (broker, applied) = (rig.broker.clone(), rig.applied[1].clone());
     let disk = rig.machine.disk();
@@ -557,27 +559,27 @@ fn a_log_that_could_not_be_opened_is_tried_again_and_others_are_served_meanwhile
         let topic = TopicImage { id: key.topic_id, name: name.to_owned(), configs: BTreeMap::default(), partitions };
         Event::from(TopicCreated { topic: Arc::new(topic) })
     };
-    // Too many open files.
+    // Error 24 is `EMFILE` (too many open files).
     disk.fail_writes(sakia_io::sim::Failing::all().on("/bad-0").with(24));
     rig.run(async move {
         broker.image(&[1], &[named(bad, "bad"), named(good, "good")]).await;
-        broker.produce(good, 2, Acks::All).await.expect("it is committed");
+        broker.produce(good, 2, Acks::All).await.expect("produce failed");
         sleep(Duration::from_secs(3)).await;
-        assert!(applied.load(Ordering::Acquire) >= 0, "one bad log does not keep the broker out of service");
+        assert!(applied.load(Ordering::Acquire) >= 0, "one unopened log must not block broker startup");
         let (reply, state) = oneshot();
         broker.tell(1, ReplicaMessage::Checkpoint { reply }).await;
-        assert!(!state.await.unwrap().is_complete, "what the files say of the bad one stays");
+        assert!(!state.await.unwrap().is_complete, "the unopened log must keep its checkpoint entry");
         disk.heal();
-        broker.produce(bad, 2, Acks::All).await.expect("it is committed");
+        broker.produce(bad, 2, Acks::All).await.expect("produce failed");
         let (reply, state) = oneshot();
         broker.tell(1, ReplicaMessage::Checkpoint { reply }).await;
         assert!(state.await.unwrap().is_complete);
     });
-    assert!(!rig.broker.failure.is_raised(), "the folder works");
+    assert!(!rig.broker.failure.is_raised(), "the log directory must not be marked as failed");
 }
 
 #[test]
-fn a_folder_that_cannot_be_written_when_a_log_is_opened_ends_the_process() {
+fn unwritable_log_dir_at_log_open_stops_the_process() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     let key = key_on(1, 1);
@@ -588,7 +590,7 @@ fn a_folder_that_cannot_be_written_when_a_log_is_opened_ends_the_process() {
     });
 }
 
-/// The other broker takes connections, and serves each like this.
+/// Stubs the other broker: accepts connections and runs `serve` for each of them.
 fn play_other<F: Future<Output = ()> + 'static>(rig: &Rig, serve: impl Fn(Stream) -> F + 'static) {
     rig.world.spawn_client(&rig.world.machine("other"), async move {
         let listener = sakia_io::Listener::bind(SocketAddr::from(([0, 0, 0, 0], PORT))).unwrap();
@@ -599,7 +601,7 @@ fn play_other<F: Future<Output = ()> + 'static>(rig: &Rig, serve: impl Fn(Stream
     });
 }
 
-/// A request as the other broker gets it.
+/// A request received by the stubbed broker.
 struct Asked {
     api_key: ApiKey,
     api_version: i16,
@@ -608,7 +610,7 @@ struct Asked {
 }
 
 impl Asked {
-    /// The next one of a connection; `None` at its end.
+    /// Reads the next request from `stream`. Returns `None` when the connection is closed.
     async fn next(stream: &Stream, buffer: &mut BytesMut) -> Option<Self> {
         loop {
             let len = buffer
@@ -636,8 +638,8 @@ impl Asked {
     }
 }
 
-/// Serves one connection of a follower as a leader whose logs lie elsewhere, and is slow to say where: counts how often it is
-/// asked.
+/// Serves a follower's connection as a leader whose logs start at offset 7 and that responds slowly to ListOffsets.
+/// Counts the ListOffsets requests.
 async fn lead_elsewhere(stream: Stream, asked: Rc<Cell<usize>>) {
     let mut buffer = BytesMut::new();
     while let Some(request) = Asked::next(&stream, &mut buffer).await {
@@ -656,7 +658,7 @@ async fn lead_elsewhere(stream: Stream, asked: Rc<Cell<usize>>) {
 fn all_out_of_range(request: &FetchRequest) -> FetchResponse {
     let row = |row: &FetchPartition| PartitionData {
         partition_index: row.partition,
-        // Those that have begun where the leader does have nothing to wait for.
+        // A partition that has already reset to the leader's log start offset is in range.
         error_code: if row.fetch_offset == 7 { 0 } else { ErrorCode::OffsetOutOfRange.code() },
         high_watermark: 7,
         ..PartitionData::default()
@@ -686,7 +688,7 @@ fn begin_and_end_at_7(request: &ListOffsetsRequest) -> ListOffsetsResponse {
 }
 
 #[test]
-fn followers_out_of_range_ask_together_where_the_leaders_logs_begin() {
+fn out_of_range_followers_batch_their_list_offsets_requests() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let (broker, asked) = (rig.broker.clone(), Rc::new(Cell::new(0)));
     let serving = asked.clone();
@@ -700,14 +702,14 @@ fn followers_out_of_range_ask_together_where_the_leaders_logs_begin() {
         let names = disk.names(format!("/data/orders-{number}")).unwrap();
         names.iter().any(|name| name == "00000000000000000007.log")
     });
-    assert_eq!(began_anew.count(), 40, "every log begins where the leader's does");
-    // Two for each partition would be eighty.
+    assert_eq!(began_anew.count(), 40, "every log should start at the leader's log start offset");
+    // Without batching, two requests per partition would make 80.
     let asked = asked.get();
     assert!(asked <= 20, "{asked} requests for 40 partitions");
 }
 
-/// Serves one connection of a follower as a leader that has one record more whenever the last one is stored there. Notes how long it took
-/// until that was told.
+/// Serves a follower's connection as a leader that sends the next record as soon as the follower reports the previous
+/// one as written. Records the latency of each report.
 async fn lead_step_by_step(stream: Stream, key: PartitionKey, took: Rc<RefCell<Vec<Duration>>>) {
     let (mut buffer, mut waiting, mut end) = (BytesMut::new(), Vec::<Asked>::new(), 0);
     let mut sent_at: Option<Moment> = None;
@@ -739,7 +741,7 @@ async fn lead_step_by_step(stream: Stream, key: PartitionKey, took: Rc<RefCell<V
 }
 
 #[test]
-fn a_follower_tells_its_end_as_soon_as_nothing_that_came_is_left_to_be_stored() {
+fn follower_reports_end_offset_as_soon_as_received_records_are_written() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let (broker, key, took) = (rig.broker.clone(), key_on(0, 1), Rc::new(RefCell::new(Vec::new())));
     let micros = Duration::from_micros;
@@ -749,23 +751,23 @@ fn a_follower_tells_its_end_as_soon_as_nothing_that_came_is_left_to_be_stored() 
     rig.run(async move { broker.image(&[0, 1], &[topic(key, record(OTHER, 1, 0, &[OTHER]))]).await });
     rig.world.run_for(Duration::from_millis(300));
     let took = took.borrow();
-    assert!(took.len() > 100, "{} records were stored", took.len());
-    // Both ways take 20 µs, and the quickest writes as much.
-    let least = took.iter().min().expect("there are some");
+    assert!(took.len() > 100, "only {} records were written", took.len());
+    // The network round trip takes 20 µs, and so do the fastest writes.
+    let least = took.iter().min().expect("no latencies were recorded");
     assert!(*least < micros(90), "{least:?}");
 }
 
 #[test]
-fn a_leader_is_asked_only_from_the_end_of_what_was_appended_before_it_led() {
+fn former_leader_fetches_from_end_of_its_pending_appends() {
     let mut rig = Rig::new(1, FolderState::new("/data".into()));
     let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
     let disk = rig.machine.disk();
     let key = key_on(1, 1);
     rig.run(async move {
         broker.image(&[1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
-        broker.produce(key, 4, Acks::Leader).await.expect("it is stored");
+        broker.produce(key, 4, Acks::Leader).await.expect("produce failed");
         disk.slow(Duration::from_millis(100));
-        broker.produce(key, 3, Acks::None).await.expect("it is appended");
+        broker.produce(key, 3, Acks::None).await.expect("produce failed");
         let follows_now = PartitionChanged { key, partition: record(OTHER, 2, 1, &[ME, OTHER]) };
         broker.delta(1, 3, vec![Event::from(follows_now)]).await;
         let followed = follows(&mut fetchers).await;
@@ -773,23 +775,23 @@ fn a_leader_is_asked_only_from_the_end_of_what_was_appended_before_it_led() {
     });
 }
 
-/// A topic is deleted and created again in one step; its new partition lies on `next` shard.
+/// Deletes and recreates a topic in one metadata delta. The new partition is placed on shard `next`.
 fn recreate(next: usize, number: u8) {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     let (old, new) = (key_on(0, 5), key_on(next, number));
     rig.run(async move {
         broker.image(&[0, 1], &[topic(old, record(ME, 1, 0, &[ME]))]).await;
-        broker.produce(old, 4, Acks::All).await.expect("it is committed");
+        broker.produce(old, 4, Acks::All).await.expect("produce failed");
         let deleted = Event::from(TopicDeleted { topic_id: old.topic_id, name: TOPIC.to_owned() });
         let events = [deleted, topic(new, record(ME, 1, 0, &[ME]))];
-        // The new owner hears of it first.
+        // Shard 1 receives the delta before shard 0, which owns the old partition.
         for shard in [1, 0] {
             broker.delta(shard, 3, events.to_vec()).await;
             sleep(Duration::from_millis(30)).await;
         }
         for base in [0, 2] {
-            let produced = broker.produce(new, 2, Acks::All).await.expect("it is committed");
+            let produced = broker.produce(new, 2, Acks::All).await.expect("produce failed");
             assert_eq!(produced.base, at(base));
         }
         let read = broker.fetch(new, 0, consumer()).await;
@@ -804,15 +806,15 @@ fn recreate(next: usize, number: u8) {
 }
 
 #[test]
-fn a_topic_created_again_at_once_begins_empty_whichever_shard_owns_it() {
-    // On the same shard before and behind the old one in the order of keys, and on another shard.
+fn recreated_topic_starts_empty_on_any_shard() {
+    // The new topic id sorts before or after the old one, and is placed on the same shard or on the other one.
     for (next, number) in [(0, 1), (0, 9), (1, 1), (1, 9)] {
         recreate(next, number);
     }
 }
 
 #[test]
-fn what_the_folder_said_of_an_earlier_topic_is_not_believed_of_a_new_one() {
+fn new_topic_ignores_checkpoints_of_earlier_topic_with_same_name() {
     let opening = Opening {
         log_start: Some(at(500)),
         recovery_point: Some(at(600)),
@@ -826,40 +828,43 @@ fn what_the_folder_said_of_an_earlier_topic_is_not_believed_of_a_new_one() {
     let key = key_on(1, 1);
     rig.run(async move {
         broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
-        assert_eq!(broker.produce(key, 2, Acks::All).await.expect("it is committed").base, at(0));
+        assert_eq!(broker.produce(key, 2, Acks::All).await.expect("produce failed").base, at(0));
     });
 }
 
 #[test]
-fn a_broker_about_to_stop_appends_nothing_more_and_says_so_when_its_followers_have_everything() {
+fn leadership_transfer_rejects_appends_and_completes_when_followers_catch_up() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     let key = key_on(1, 1);
     rig.run(async move {
         broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME, OTHER]))]).await;
-        broker.produce(key, 3, Acks::Leader).await.expect("it is stored");
+        broker.produce(key, 3, Acks::Leader).await.expect("produce failed");
         let (reply, mut handed_over) = oneshot();
         broker.tell(1, ClusterUpdate::HandOver { reply }).await;
         let (reply, answer) = oneshot();
         let batches = vec![ProduceBatch { row: 0, key, batch: batch(1) }];
         let order = ProduceOrder { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
         broker.tell(1, ReplicaMessage::Produce(order)).await;
-        let refused = answer.await.expect("the shard runs").remove(0).outcome.expect_err("nothing more is appended");
+        let refused = answer.await.expect("the shard stopped").remove(0).outcome.expect_err("the append should fail");
         assert_eq!((refused.code, refused.leader), (ErrorCode::NotLeaderOrFollower, None));
         broker.fetch(key, 0, replica(1)).await;
-        assert!(timeout(Duration::from_secs(1), &mut handed_over).await.is_err(), "the follower has nothing yet");
+        assert!(
+            timeout(Duration::from_secs(1), &mut handed_over).await.is_err(),
+            "the transfer must wait for the follower"
+        );
         broker.fetch(key, 3, replica(2)).await;
-        handed_over.await.expect("the follower has it all");
+        handed_over.await.expect("the transfer should complete once the follower has caught up");
         let (reply, nothing_led) = oneshot();
         broker.tell(0, ClusterUpdate::HandOver { reply }).await;
-        nothing_led.await.expect("at once");
+        nothing_led.await.expect("a shard without leaders should respond immediately");
     });
 }
 
-/// Waits for a proposal of the ISR.
+/// Waits for the next AlterPartition proposal.
 async fn proposal(control: &mut Receiver<ControlMessage>) -> (IsrProposal, Reply<Vec<(PartitionKey, ErrorCode)>>) {
     loop {
-        let message = control.recv().await.expect("the shard runs");
+        let message = control.recv().await.expect("the shard stopped");
         if let ControlMessage::AlterPartition { mut proposals, reply } = message {
             return (proposals.remove(0).1, reply);
         }
@@ -867,15 +872,15 @@ async fn proposal(control: &mut Receiver<ControlMessage>) -> (IsrProposal, Reply
 }
 
 #[test]
-fn a_refused_isr_is_given_up_and_a_lost_one_is_sent_again() {
+fn rejected_isr_proposal_is_dropped_and_lost_one_is_retried() {
     let mut rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     let mut control = rig.control.take().unwrap();
     let key = key_on(1, 1);
     rig.run(async move {
         broker.image(&[0, 1], &[topic(key, record(ME, 1, 4, &[ME]))]).await;
-        broker.produce(key, 2, Acks::Leader).await.expect("it is stored");
-        // Caught up, so it is to join.
+        broker.produce(key, 2, Acks::Leader).await.expect("produce failed");
+        // The follower catches up, so the leader proposes to add it to the ISR.
         for number in 1..=2 {
             broker.fetch(key, 0, replica(number)).await;
         }
@@ -887,24 +892,24 @@ fn a_refused_isr_is_given_up_and_a_lost_one_is_sent_again() {
         sleep(Duration::from_millis(10)).await;
         broker.fetch(key, 2, replica(4)).await;
         let (again, reply) = proposal(&mut control).await;
-        assert_eq!(again.isr, refused.isr, "nothing was pending, so the follower is proposed anew");
+        assert_eq!(again.isr, refused.isr, "after a rejection, the next fetch should trigger a new proposal");
         reply.send(vec![(key, ErrorCode::NetworkException)]).unwrap();
         let (lost, reply) = proposal(&mut control).await;
-        assert_eq!(lost.isr, again.isr, "by itself, since nobody knows what became of it");
+        assert_eq!(lost.isr, again.isr, "a proposal with an unknown outcome should be retried automatically");
         reply.send(vec![(key, ErrorCode::None)]).unwrap();
         let silence = timeout(Duration::from_secs(1), proposal(&mut control)).await;
-        assert!(silence.is_err(), "what was taken waits for its event");
+        assert!(silence.is_err(), "an accepted proposal should wait for its metadata event");
     });
 }
 
-/// A topic with `min.insync.replicas=2`.
+/// Returns an event that creates a topic with `min.insync.replicas=2`.
 fn two_in_sync(key: PartitionKey, partitions: Vec<PartitionImage>) -> Event {
     let configs = [("min.insync.replicas".to_owned(), "2".to_owned())].into();
     let topic = TopicImage { id: key.topic_id, name: TOPIC.to_owned(), configs, partitions };
     Event::from(TopicCreated { topic: Arc::new(topic) })
 }
 
-/// Codes of a Produce request with this field of records for the first partition of the topic.
+/// Sends a Produce request with `records` to partition 0 of the topic, and returns the error code.
 async fn code_of(peer: &Peer, key: PartitionKey, acks: i16, records: Bytes) -> ErrorCode {
     let data = PartitionProduceData { index: 0, records: Some(records) };
     let topic = TopicProduceData { topic_id: key.topic_id, partition_data: vec![data], ..TopicProduceData::default() };
@@ -914,45 +919,45 @@ async fn code_of(peer: &Peer, key: PartitionKey, acks: i16, records: Bytes) -> E
 }
 
 #[test]
-fn which_fault_of_several_is_told_goes_by_kafkas_order() {
+fn produce_errors_have_kafka_precedence() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     let key = key_on(1, 1);
     let elsewhere = PartitionKey { topic_id: Uuid::from_bytes([9; 16]), ..key };
     rig.run(async move {
         broker.image(&[0, 1], &[two_in_sync(key, vec![record(ME, 1, 0, &[ME])])]).await;
-        broker.produce(key, 1, Acks::Leader).await.expect("it leads");
+        broker.produce(key, 1, Acks::Leader).await.expect("produce failed");
         let peer = client();
         let good = batch(2).bytes().clone();
         let mut torn = good.to_vec();
         *torn.last_mut().unwrap() ^= 1;
         let torn = Bytes::from(torn);
-        // The topic, one batch and no more, acks, who is in sync, the batch.
+        // The checks run in this order: topic exists, exactly one batch, valid acks, ISR size, batch integrity.
         assert_eq!(code_of(&peer, elsewhere, 5, Bytes::new()).await, ErrorCode::UnknownTopicId);
         assert_eq!(code_of(&peer, key, 5, Bytes::new()).await, ErrorCode::InvalidRecord);
         assert_eq!(code_of(&peer, key, -1, Bytes::new()).await, ErrorCode::InvalidRecord);
         assert_eq!(code_of(&peer, key, 5, torn.clone()).await, ErrorCode::InvalidRequiredAcks);
         assert_eq!(code_of(&peer, key, -1, torn.clone()).await, ErrorCode::NotEnoughReplicas);
         assert_eq!(code_of(&peer, key, 1, torn).await, ErrorCode::CorruptMessage);
-        assert_eq!(broker.produce(key, 1, Acks::Leader).await.expect("nothing was written").base, at(1));
+        assert_eq!(broker.produce(key, 1, Acks::Leader).await.expect("produce failed").base, at(1));
     });
 }
 
 #[test]
-fn acks_all_below_min_insync_is_refused_and_nothing_is_written() {
+fn acks_all_below_min_isr_is_rejected_without_appending() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     let key = key_on(1, 1);
     rig.run(async move {
         broker.image(&[0, 1], &[two_in_sync(key, vec![record(ME, 1, 0, &[ME])])]).await;
-        let refused = broker.produce(key, 2, Acks::All).await.expect_err("one of two is in sync");
+        let refused = broker.produce(key, 2, Acks::All).await.expect_err("the ISR is below min.insync.replicas");
         assert_eq!(refused.code, ErrorCode::NotEnoughReplicas);
-        assert_eq!(broker.produce(key, 1, Acks::Leader).await.expect("acks=1 asks for no other").base, at(0));
+        assert_eq!(broker.produce(key, 1, Acks::Leader).await.expect("acks=1 should ignore the ISR size").base, at(0));
     });
 }
 
 #[test]
-fn acks_all_whose_isr_shrank_below_the_minimum_after_the_append_is_not_acknowledged() {
+fn acks_all_fails_if_isr_shrinks_below_minimum_after_append() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     let late = key_on(1, 1);
@@ -960,9 +965,9 @@ fn acks_all_whose_isr_shrank_below_the_minimum_after_the_append_is_not_acknowled
     let key = others.into_iter().find(|key| Placement::new(2).owner(key) == ShardId::new(1)).unwrap();
     rig.run(async move {
         broker.image(&[0, 1], &[two_in_sync(key, vec![record(ME, 1, 0, &[ME, OTHER]); 8])]).await;
-        broker.produce(key, 1, Acks::Leader).await.expect("it leads");
-        broker.produce(late, 1, Acks::Leader).await.expect("it leads");
-        // The answer of the one waits for the other in the same request.
+        broker.produce(key, 1, Acks::Leader).await.expect("produce failed");
+        broker.produce(late, 1, Acks::Leader).await.expect("produce failed");
+        // Both partitions are in one request, so the response for `key` waits for `late`.
         let (reply, answer) = oneshot();
         let batches = [late, key].map(|key| ProduceBatch { row: 0, key, batch: batch(2) }).into();
         let order = ProduceOrder { batches, acks: Acks::All, timeout: Duration::from_secs(10), reply };
@@ -978,31 +983,31 @@ fn acks_all_whose_isr_shrank_below_the_minimum_after_the_append_is_not_acknowled
         broker.delta(1, 3, vec![Event::from(shrunk)]).await;
         broker.fetch(late, 0, replica(number + 1)).await;
         broker.fetch(late, 3, replica(number + 2)).await;
-        let outcomes: Vec<_> = answer.await.expect("the shard runs").into_iter().map(|row| row.outcome).collect();
-        assert_eq!(outcomes[0].as_ref().expect("two are in sync").base, at(1));
-        let refused = outcomes[1].as_ref().expect_err("one is not enough any more");
+        let outcomes: Vec<_> = answer.await.expect("the shard stopped").into_iter().map(|row| row.outcome).collect();
+        assert_eq!(outcomes[0].as_ref().expect("the ISR still has two replicas").base, at(1));
+        let refused = outcomes[1].as_ref().expect_err("the ISR shrank below the minimum");
         assert_eq!(refused.code, ErrorCode::NotEnoughReplicasAfterAppend);
     });
 }
 
 #[test]
-fn a_failed_disk_raises_the_failure_and_halt_ends_the_shards_at_once() {
+fn disk_failure_raises_failure_signal_and_halt_stops_shards() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     let key = key_on(1, 1);
     let disk = rig.machine.disk();
     rig.run(async move {
         broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
-        broker.produce(key, 2, Acks::All).await.expect("it is committed");
+        broker.produce(key, 2, Acks::All).await.expect("produce failed");
         disk.fail_writes(sakia_io::sim::Failing::all());
         let (reply, answer) = oneshot();
         let batches = vec![ProduceBatch { row: 0, key, batch: batch(1) }];
         let order = ProduceOrder { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
         broker.tell(1, ReplicaMessage::Produce(order)).await;
         broker.failure.wait().await;
-        let refused = answer.await.expect("the shard runs").remove(0).outcome.expect_err("it was not stored");
+        let refused = answer.await.expect("the shard stopped").remove(0).outcome.expect_err("the write should fail");
         assert_eq!(refused.code, ErrorCode::KafkaStorageError);
-        let refused = broker.produce(key, 1, Acks::All).await.expect_err("nothing is appended any more");
+        let refused = broker.produce(key, 1, Acks::All).await.expect_err("appends should fail after a disk failure");
         assert_eq!(refused.code, ErrorCode::KafkaStorageError);
         for shard in [0, 1] {
             broker.tell(shard, ShardMessage::Halt).await;
@@ -1017,7 +1022,7 @@ fn client() -> Peer {
     Peer::new(PeerAddress { host, port: PORT, client_id, answer_bytes_max: 1 << 20 }, Class::Foreground)
 }
 
-/// What a client gets of these partitions, each from the offset, when it takes one byte: bytes of records by row.
+/// Fetches each `(partition, offset)` with a limit of one byte, and returns the record bytes received per partition.
 async fn one_byte_of(peer: &Peer, topic_id: Uuid, wanted: &[(i32, i64)]) -> Vec<usize> {
     let partitions = wanted.iter().map(|(partition, fetch_offset)| FetchPartition {
         partition: *partition,
@@ -1033,10 +1038,10 @@ async fn one_byte_of(peer: &Peer, topic_id: Uuid, wanted: &[(i32, i64)]) -> Vec<
 }
 
 #[test]
-fn of_all_shards_only_the_first_partition_with_records_exceeds_the_bounds_of_a_fetch() {
+fn only_first_nonempty_partition_across_shards_may_exceed_fetch_limits() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
-    // Two partitions of one topic, one on each shard.
+    // Choose a topic id whose two partitions are on different shards.
     let places = |id: Uuid| {
         [0, 1].map(|number| {
             Placement::new(2).owner(&PartitionKey { topic_id: id, partition: PartitionIndex::new(number) })
@@ -1049,26 +1054,26 @@ fn of_all_shards_only_the_first_partition_with_records_exceeds_the_bounds_of_a_f
         broker.image(&[0, 1], &[topic_of(id, vec![led(), led()])]).await;
         for number in [0, 1] {
             let key = PartitionKey { topic_id: id, partition: PartitionIndex::new(number) };
-            broker.produce(key, 4, Acks::All).await.expect("it is committed");
+            broker.produce(key, 4, Acks::All).await.expect("produce failed");
         }
         let peer = client();
         for (first, second) in [(0, 1), (1, 0)] {
             let rows = one_byte_of(&peer, id, &[(first, 0), (second, 0)]).await;
-            assert!(rows[0] > 0 && rows[1] == 0, "the first gives its batch whole, the other nothing: {rows:?}");
+            assert!(rows[0] > 0 && rows[1] == 0, "only the first partition should return a batch: {rows:?}");
             let rows = one_byte_of(&peer, id, &[(first, 4), (second, 0)]).await;
-            assert!(rows[0] == 0 && rows[1] > 0, "the first has nothing, so the other is the first: {rows:?}");
+            assert!(rows[0] == 0 && rows[1] > 0, "only the second partition should return a batch: {rows:?}");
         }
     });
 }
 
 #[test]
-fn a_partition_is_read_searched_and_shortened_once_however_often_a_request_names_it() {
+fn duplicate_partition_in_fetch_list_offsets_or_delete_records_is_processed_once() {
     let rig = Rig::new(1, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     rig.run(async move {
         let key = key_on(1, 1);
         broker.image(&[1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
-        broker.produce(key, 4, Acks::All).await.expect("it is committed");
+        broker.produce(key, 4, Acks::All).await.expect("produce failed");
         let (peer, limit) = (client(), Duration::from_secs(5));
         assert_eq!(one_byte_of(&peer, key.topic_id, &[(0, 0), (0, 0)]).await.len(), 1);
         let partitions = vec![ListOffsetsPartition { timestamp: -1, ..ListOffsetsPartition::default() }; 2];
@@ -1081,14 +1086,14 @@ fn a_partition_is_read_searched_and_shortened_once_however_often_a_request_names
         let topics = vec![DeleteRecordsTopic { name: TOPIC.to_owned(), partitions }];
         let request = DeleteRecordsRequest { topics, timeout_ms: 1000 };
         let rows = peer.call(&request, 2, limit).await.unwrap().topics.remove(0).partitions;
-        // The first waits for the other replica, which is silent.
+        // The first entry waits for the other replica, which never fetches.
         assert_ne!(rows[0].error_code, ErrorCode::InvalidRequest.code());
         assert_eq!(rows[1].error_code, ErrorCode::InvalidRequest.code());
     });
 }
 
 #[test]
-fn a_topic_is_described_once_however_often_a_request_names_it() {
+fn duplicate_topic_in_metadata_or_describe_configs_is_described_once() {
     let rig = Rig::new(1, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     rig.run(async move {
@@ -1106,7 +1111,7 @@ fn a_topic_is_described_once_however_often_a_request_names_it() {
 }
 
 #[test]
-fn a_request_for_the_controller_is_answered_in_the_clients_time_though_no_controller_is() {
+fn forwarded_request_times_out_before_client_timeout_without_controller() {
     let mut rig = Rig::new(2, FolderState::new("/data".into()));
     let mut control = rig.control.take().unwrap();
     let broker = rig.broker.clone();
@@ -1155,39 +1160,39 @@ fn a_request_for_the_controller_is_answered_in_the_clients_time_though_no_contro
 }
 
 #[test]
-fn a_request_that_is_too_large_for_the_controller_does_not_get_there() {
+fn oversized_request_is_not_forwarded_to_controller() {
     let rig = Rig::new(1, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     rig.run(async move {
         broker.image(&[1], &[]).await;
-        let alter = async |settings| {
+        let alter = async |config_count| {
             let value = Some("x".repeat(30_000));
             let configs =
-                vec![AlterableConfig { name: "retention.ms".to_owned(), config_operation: 0, value }; settings];
+                vec![AlterableConfig { name: "retention.ms".to_owned(), config_operation: 0, value }; config_count];
             let resources = vec![AlterConfigsResource { resource_type: 2, resource_name: TOPIC.to_owned(), configs }];
             let request = IncrementalAlterConfigsRequest { resources, ..IncrementalAlterConfigsRequest::default() };
             client().call(&request, 1, Duration::from_secs(60)).await
         };
-        let answer = alter(400).await.expect("there is no controller, and that is said");
+        let answer = alter(400).await.expect("a request within the limit should get a response");
         assert_eq!(answer.responses[0].error_code, ErrorCode::RequestTimedOut.code());
         let answer = alter(600).await;
         assert!(matches!(answer, Err(RpcError::Disconnected { .. })));
     });
 }
 
-/// Of names of no length, each a byte, 16 MiB would be answered with 600 MB.
+/// An empty topic name takes one byte, so without this limit a 16 MiB request would produce a 600 MB response.
 #[test]
-fn a_request_for_more_topics_than_a_cluster_can_have_does_not_get_to_the_controller() {
+fn request_with_more_topics_than_cluster_limit_is_not_forwarded_to_controller() {
     let rig = Rig::new(1, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     rig.run(async move {
         broker.image(&[1], &[]).await;
         let delete = async |topics| {
             let request = DeleteTopicsRequest { topic_names: vec![String::new(); topics], ..Default::default() };
-            // Version 4 has no sentences: this client would take the answer to either.
+            // Version 4 has no error messages, so either response would fit within this client's size limit.
             client().call(&request, 4, Duration::from_secs(60)).await
         };
-        let answer = delete(CLUSTER_PARTITIONS_MAX).await.expect("there is no controller, and that is said");
+        let answer = delete(CLUSTER_PARTITIONS_MAX).await.expect("a request within the limit should get a response");
         assert_eq!(answer.responses.len(), CLUSTER_PARTITIONS_MAX);
         let answer = delete(CLUSTER_PARTITIONS_MAX + 1).await;
         assert!(matches!(answer, Err(RpcError::Disconnected { .. })));
@@ -1195,7 +1200,7 @@ fn a_request_for_more_topics_than_a_cluster_can_have_does_not_get_to_the_control
 }
 
 #[test]
-fn consumers_of_a_replica_whose_copy_rotted_go_back_to_the_leader_and_a_leader_tells_them() {
+fn corrupt_follower_redirects_consumers_and_corrupt_leader_returns_error() {
     let mut rig = Rig::new(1, FolderState::new("/data".into()));
     let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
     let disk = rig.machine.disk();
@@ -1220,18 +1225,18 @@ fn consumers_of_a_replica_whose_copy_rotted_go_back_to_the_leader_and_a_leader_t
         while broker.fetch(key, 1990, consumer(None)).await.records.is_empty() {
             sleep(Duration::from_millis(5)).await;
         }
-        // The length of the first batch.
+        // Corrupt the length field of the first batch.
         disk.damage(file, 8, &[0xff; 4]).unwrap();
         let row = broker.fetch(key, 0, consumer(Some("zone"))).await;
         assert_eq!((row.error, row.preferred_replica), (ErrorCode::None, Some(OTHER)));
         let row = broker.fetch(key, 0, consumer(None)).await;
         assert_eq!((row.error, row.preferred_replica), (ErrorCode::KafkaStorageError, None));
         let row = broker.fetch(key, 1000, consumer(Some("zone"))).await;
-        assert!(!row.records.is_empty() && row.preferred_replica.is_none(), "other offsets are served");
+        assert!(!row.records.is_empty() && row.preferred_replica.is_none(), "intact offsets should be served");
 
         let leads = PartitionChanged { key, partition: record(ME, 1, 1, &[ME]) };
         broker.delta(1, 3, vec![Event::from(leads)]).await;
-        broker.produce(key, 1, Acks::All).await.expect("it leads");
+        broker.produce(key, 1, Acks::All).await.expect("produce failed");
         let row = broker.fetch(key, 0, consumer(Some("zone"))).await;
         assert_eq!((row.error, row.preferred_replica), (ErrorCode::CorruptMessage, None));
         assert!(!broker.fetch(key, 1000, consumer(None)).await.records.is_empty());
@@ -1239,19 +1244,20 @@ fn consumers_of_a_replica_whose_copy_rotted_go_back_to_the_leader_and_a_leader_t
     assert!(!rig.broker.failure.is_raised());
 }
 
-/// Epoch and offset at which the log parts from what a consumer has read, who stands at this offset and names the epoch of the record before it.
+/// Fetches as a consumer at `fetch_offset` whose last record had `last_fetched_epoch`, and returns the diverging epoch
+/// and its end offset.
 async fn parting_of(peer: &Peer, topic_id: Uuid, fetch_offset: i64, last_fetched_epoch: i32) -> (i32, i64) {
     let partition =
         FetchPartition { fetch_offset, last_fetched_epoch, partition_max_bytes: 1 << 20, ..FetchPartition::default() };
     let topics = vec![FetchTopic { topic_id, partitions: vec![partition], ..FetchTopic::default() }];
     let request = FetchRequest { max_wait_ms: 60_000, min_bytes: 1, topics, ..FetchRequest::default() };
-    let answer = peer.call(&request, 13, Duration::from_secs(5)).await.expect("there is something to say at once");
+    let answer = peer.call(&request, 13, Duration::from_secs(5)).await.expect("the fetch should not be delayed");
     let parting = &answer.responses[0].partitions[0].diverging_epoch;
     (parting.epoch, parting.end_offset)
 }
 
 #[test]
-fn a_consumer_is_told_at_once_where_the_log_parts_from_what_he_has_read() {
+fn consumer_receives_diverging_epoch_immediately() {
     let mut rig = Rig::new(1, FolderState::new("/data".into()));
     let (broker, mut fetchers) = (rig.broker.clone(), rig.played.remove(0));
     let key = key_on(1, 1);
@@ -1262,16 +1268,17 @@ fn a_consumer_is_told_at_once_where_the_log_parts_from_what_he_has_read() {
         follows_to(&mut fetchers, at(4)).await;
         let leads = PartitionChanged { key, partition: record(ME, 3, 1, &[ME]) };
         broker.delta(1, 3, vec![Event::from(leads)]).await;
-        broker.produce(key, 3, Acks::All).await.expect("it is committed");
+        broker.produce(key, 3, Acks::All).await.expect("produce failed");
         let (peer, mut told) = (client(), Vec::new());
         for (offset, last_epoch) in [(6, 1), (6, 2), (9, 3), (4, 1), (5, 3)] {
             told.push(parting_of(&peer, key.topic_id, offset, last_epoch).await);
         }
-        assert_eq!(told, [(1, 4), (1, 4), (3, 7), (-1, -1), (-1, -1)], "the last two go on as the log does");
+        assert_eq!(told, [(1, 4), (1, 4), (3, 7), (-1, -1), (-1, -1)], "the last two positions do not diverge");
     });
 }
 
-/// A fetch of the other broker, which follows one partition: the first one names it, later ones say how far its end has grown.
+/// Builds a follower's fetch request for one partition. The first request of the session names the partition, and later
+/// ones report by how much its log end offset has grown.
 fn follower_fetch(key: PartitionKey, number: u64, growth: i64) -> FetchRequest {
     let partition = FetchPartition {
         partition: key.partition.get(),
@@ -1296,12 +1303,12 @@ fn follower_fetch(key: PartitionKey, number: u64, growth: i64) -> FetchRequest {
 }
 
 #[test]
-fn a_followers_fetch_looks_again_only_when_something_has_changed_or_its_time_is_up() {
+fn follower_fetch_rereads_only_on_change_or_timeout() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let (broker, registry, key) = (rig.broker.clone(), rig.registry.clone(), key_on(1, 1));
     rig.run(async move {
         broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME, OTHER]))]).await;
-        broker.produce(key, 1, Acks::Leader).await.expect("it leads");
+        broker.produce(key, 1, Acks::Leader).await.expect("produce failed");
         let peer = Rc::new(client());
         let fetch = |number, growth| {
             let peer = peer.clone();
@@ -1313,42 +1320,44 @@ fn a_followers_fetch_looks_again_only_when_something_has_changed_or_its_time_is_
             let mut page = String::new();
             registry.render(&mut page);
             let series = "kafka_server_brokertopicmetrics_totalfetchrequests_total{topic=\"orders\"} ";
-            page.lines().find_map(|line| line.strip_prefix(series)).expect("it is shown").parse().unwrap()
+            page.lines().find_map(|line| line.strip_prefix(series)).expect("missing series").parse().unwrap()
         };
-        // It gets the record, says that it has it, and is told a little later that it is committed: nothing else will come.
+        // The follower receives the record, reports it, and then learns the new high watermark. No further updates
+        // follow.
         fetch(1, 0).await;
         let before = looks();
         fetch(2, 1).await;
-        assert_eq!(looks() - before, 2, "one when it came, one when its time was up");
+        assert_eq!(looks() - before, 2, "expected one read on arrival and one on timeout");
         let before = looks();
         let waiting = fetch(3, 0);
         sleep(Duration::from_millis(20)).await;
         let _next = fetch(4, 0);
         waiting.await;
         sleep(Duration::from_millis(20)).await;
-        assert_eq!(looks() - before, 2, "one for each of them");
+        assert_eq!(looks() - before, 2, "expected one read per fetch");
     });
 }
 
 #[test]
-fn bytes_behind_the_last_field_of_a_clients_request_are_ignored_and_of_a_replicas_refused() {
+fn trailing_request_bytes_are_ignored_from_clients_and_rejected_from_replicas() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let key = key_on(0, 1);
     let broker = rig.broker.clone();
     rig.run(async move {
         broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
         let stream = sakia_io::Stream::connect("broker", PORT).await.unwrap();
-        // What librdkafka sends for all topics: one empty list of topics and three bytes too many.
+        // When librdkafka requests all topics, it sends one empty topic list and three trailing bytes.
         let body = MetadataRequest { topics: None, ..MetadataRequest::default() };
         assert!(answers(&stream, &body, 13, &[1, 0, 0]).await, "Metadata");
         let fetch = FetchRequest::default();
         assert!(answers(&stream, &fetch, 13, &[7; 9]).await, "a consumer's Fetch");
-        assert!(answers(&stream, &follower_fetch(key, 1, 0), 17, &[]).await, "a replica's Fetch as it should be");
+        assert!(answers(&stream, &follower_fetch(key, 1, 0), 17, &[]).await, "a well-formed replica Fetch");
         assert!(!answers(&stream, &follower_fetch(key, 2, 0), 17, &[0]).await, "a replica's Fetch");
     });
 }
 
-/// Sends a request with bytes behind it; whether an answer came and not the end of the connection.
+/// Sends a request followed by `trailing` bytes. Returns `true` if the broker responds and `false` if it closes the
+/// connection.
 async fn answers<R: WireRequest>(stream: &Stream, body: &R, api_version: i16, behind: &[u8]) -> bool {
     let header = RequestHeader { api_key: R::KEY, api_version, correlation_id: 5, client_id: None };
     let frame = encode_request(&header, body).unwrap();
@@ -1360,7 +1369,7 @@ async fn answers<R: WireRequest>(stream: &Stream, body: &R, api_version: i16, be
 }
 
 #[test]
-fn the_size_of_a_topics_logs_is_shown_until_the_last_of_them_is_gone() {
+fn log_size_metric_is_removed_with_last_log_of_topic() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     let key = key_on(1, 1);
@@ -1374,7 +1383,7 @@ fn the_size_of_a_topics_logs_is_shown_until_the_last_of_them_is_gone() {
     let leading = broker.clone();
     rig.run(async move {
         leading.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
-        leading.produce(key, 3, Acks::All).await.expect("it leads");
+        leading.produce(key, 3, Acks::All).await.expect("produce failed");
     });
     let shown = page();
     let size = shown.lines().find_map(|line| line.strip_prefix(series)).unwrap_or("none");
@@ -1385,19 +1394,19 @@ fn the_size_of_a_topics_logs_is_shown_until_the_last_of_them_is_gone() {
     assert!(!shown.contains(series));
     assert!(
         shown.contains("kafka_log_logflushstats_logflushrateandtimems_count 1\n"),
-        "it was synced when it was closed"
+        "the log should be flushed when it is closed"
     );
 }
 
-/// Boards and alarms look there, and not only at the broker's own number.
+/// Dashboards and alerts use this series in addition to the broker-wide count.
 #[test]
-fn partitions_that_lack_a_replica_are_shown_by_topic_where_single_ones_are_not() {
+fn under_replicated_metric_is_reported_per_topic_without_per_partition_metrics() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     let key = key_on(1, 1);
     rig.run(async move {
         broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
-        broker.produce(key, 1, Acks::All).await.expect("it leads");
+        broker.produce(key, 1, Acks::All).await.expect("produce failed");
     });
     rig.world.run_for(Duration::from_millis(1_100));
     let mut page = String::new();
@@ -1408,15 +1417,15 @@ fn partitions_that_lack_a_replica_are_shown_by_topic_where_single_ones_are_not()
 }
 
 #[test]
-fn waits_of_requests_are_told_apart_and_errors_in_answers_are_counted() {
+fn request_metrics_separate_time_phases_and_count_errors() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let broker = rig.broker.clone();
     let key = key_on(1, 1);
     rig.run(async move {
         broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
-        broker.produce(key, 1, Acks::All).await.expect("it leads");
+        broker.produce(key, 1, Acks::All).await.expect("produce failed");
         let peer = client();
-        // The log ends there: its 20 ms pass.
+        // This fetch is at the log end offset, so it waits for its full 20 ms.
         assert_eq!(one_byte_of(&peer, key.topic_id, &[(0, 1)]).await, [0]);
         one_byte_of(&peer, Uuid::from_bytes([9; 16]), &[(0, 0), (1, 0)]).await;
     });
@@ -1435,16 +1444,16 @@ fn waits_of_requests_are_told_apart_and_errors_in_answers_are_counted() {
     assert!(worked < 10.0, "{worked} ms");
     assert!(value("kafka_network_requestmetrics_responsesendtimems_count{request=\"Fetch\"}") > 1.9);
     let in_line = |shard| value(&format!("kafka_network_requestchannel_responsequeuesize{{shard=\"{shard}\"}}"));
-    assert!(in_line(0).abs() + in_line(1).abs() < 0.1, "every answer has had its turn");
+    assert!(in_line(0).abs() + in_line(1).abs() < 0.1, "the response queues should be empty");
 }
 
 #[test]
-fn fetches_of_consumers_and_of_replicas_are_also_counted_apart() {
+fn consumer_and_follower_fetches_are_counted_separately() {
     let rig = Rig::new(2, FolderState::new("/data".into()));
     let (broker, key) = (rig.broker.clone(), key_on(1, 1));
     rig.run(async move {
         broker.image(&[0, 1], &[topic(key, record(ME, 1, 0, &[ME]))]).await;
-        broker.produce(key, 1, Acks::All).await.expect("it leads");
+        broker.produce(key, 1, Acks::All).await.expect("produce failed");
         let peer = client();
         for _ in 0..2 {
             one_byte_of(&peer, key.topic_id, &[(0, 0)]).await;
@@ -1477,7 +1486,7 @@ fn requests_are_counted_and_timed_by_api() {
         let stream = sakia_io::Stream::connect("broker", PORT).await.unwrap();
         stream.send(Bytes::from_static(b"GET / HTTP/1.1\r\n")).await.unwrap();
         let (received, _) = stream.recv(bytes::BytesMut::with_capacity(64)).await;
-        assert_eq!(received.unwrap(), 0, "the connection is closed");
+        assert_eq!(received.unwrap(), 0, "the broker should close the connection");
     });
     rig.world.run_for(Duration::from_millis(10));
     let mut page = String::new();
@@ -1493,7 +1502,7 @@ fn requests_are_counted_and_timed_by_api() {
     }
     let of_sockets = |name: &str| -> u64 {
         let series = format!("kafka_server_socket_server_metrics_{name} ");
-        page.lines().find_map(|line| line.strip_prefix(&series)).expect("it is shown").parse().unwrap()
+        page.lines().find_map(|line| line.strip_prefix(&series)).expect("missing series").parse().unwrap()
     };
     assert_eq!(of_sockets("connection_creation_total"), 2);
     assert_eq!(of_sockets("connection_close_total") + of_sockets("connection_count"), 2);

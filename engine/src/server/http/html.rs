@@ -1,6 +1,6 @@
-//! The status page as one self-contained HTML text. Pure.
+//! Renders the status page as a self-contained HTML document. This module performs no I/O.
 //!
-//! Invariant: nothing on it is loaded from elsewhere, and no name of a topic or zone can end a tag: all are escaped.
+//! The page loads no external resources, and all topic and rack names are HTML-escaped.
 
 use std::fmt::Write as _;
 
@@ -11,7 +11,7 @@ use sakia_protocol::ids::BrokerId;
 
 use super::page::{Counts, ObjectPath, PartitionRow, StatusPage};
 
-/// Families that the page repeats from `/metrics`, each by its start: a name, or all names that go on from it.
+/// Name prefixes of the metric families that the page repeats from `/metrics`.
 const COUNTERS: &[&str] = &[
     "kafka_server_brokertopicmetrics_",
     "kafka_server_remote_wal_put_requests_total",
@@ -21,7 +21,7 @@ const COUNTERS: &[&str] = &[
     "sakia_",
 ];
 
-/// Lines of counters. At the bound `/metrics` has the rest.
+/// Maximum number of series on the page. The rest are only available from `/metrics`.
 const COUNTER_LINES_MAX: usize = 300;
 
 const STYLE: &str = "body{font:14px/1.5 system-ui,sans-serif;margin:2rem auto;max-width:70rem;padding:0 1rem;color:#222}\
@@ -29,7 +29,7 @@ h1{font-size:1.5rem}h2{font-size:1.1rem;margin-top:2rem}table{border-collapse:co
 th,td{text-align:left;padding:.2rem .8rem .2rem 0;border-bottom:1px solid #ddd}th{color:#666;font-weight:500}\
 .bad{color:#b00020;font-weight:600}.number{text-align:right;font-variant-numeric:tabular-nums}code{font-size:.9em}";
 
-/// The page, with the key counters out of a scrape in Prometheus' text format.
+/// Renders `page` together with the key series from `metrics`, a scrape in the Prometheus text format.
 pub(super) fn render(page: &StatusPage, metrics: &str) -> String {
     let mut out = String::with_capacity(16 << 10);
     let role = match page.process.role {
@@ -52,7 +52,7 @@ pub(super) fn render(page: &StatusPage, metrics: &str) -> String {
 
 fn facts(out: &mut String, page: &StatusPage, metrics: &str) {
     let zone = page.process.rack.as_deref().unwrap_or("none");
-    let _ = write!(out, "<p>Zone <b>{}</b>", escape(zone));
+    let _ = write!(out, "<p>Rack <b>{}</b>", escape(zone));
     if !page.cluster_id.is_empty() {
         let _ = write!(out, " · cluster <code>{}</code>", escape(&page.cluster_id));
     }
@@ -65,8 +65,8 @@ fn facts(out: &mut String, page: &StatusPage, metrics: &str) {
     if let Some(Leadership { leader, term, active }) = page.leadership {
         let _ = match (active, leader) {
             (Some(epoch), _) => write!(out, " · active controller in epoch {epoch}, term {term}"),
-            (None, Some(leader)) => write!(out, " · controller {leader} leads in term {term}"),
-            (None, None) => write!(out, " · <span class=\"bad\">no controller leads</span>, term {term}"),
+            (None, Some(leader)) => write!(out, " · controller {leader} is the leader in term {term}"),
+            (None, None) => write!(out, " · <span class=\"bad\">no controller leader</span>, term {term}"),
         };
     }
     out.push_str("</p>");
@@ -74,11 +74,11 @@ fn facts(out: &mut String, page: &StatusPage, metrics: &str) {
 
 fn object_path(page: &StatusPage, metrics: &str) -> String {
     if page.process.object_path == ObjectPath::Off {
-        return "object path off: followers get record bytes".to_owned();
+        return "remote WAL disabled: followers use direct replication".to_owned();
     }
     match value(metrics, "sakia_wal_fallback_partitions") {
-        Some("0") | None => "object path on: followers read the bucket".to_owned(),
-        Some(number) => format!("<span class=\"bad\">object path: {number} partitions get record bytes</span>"),
+        Some("0") | None => "remote WAL enabled: followers read from the object store".to_owned(),
+        Some(number) => format!("<span class=\"bad\">remote WAL: {number} partitions use direct replication</span>"),
     }
 }
 
@@ -90,7 +90,7 @@ fn brokers(out: &mut String, page: &StatusPage) {
     if page.brokers.is_empty() {
         return;
     }
-    out.push_str("<h2>Brokers</h2><table><tr><th>id<th>address<th>zone<th>epoch<th>standing</tr>");
+    out.push_str("<h2>Brokers</h2><table><tr><th>id<th>address<th>rack<th>epoch<th>state</tr>");
     for broker in &page.brokers {
         let (class, standing) = match broker.standing {
             Standing::Active => ("", "active"),
@@ -117,16 +117,16 @@ fn partitions(out: &mut String, page: &StatusPage) {
     let _ = write!(out, "<h2>Partitions</h2><p>{topics} topics, {partitions} partitions, ");
     if page.process.role == Role::Broker {
         let led = page.partitions.iter().filter(|row| row.leader == Some(page.process.id)).count();
-        let _ = write!(out, "{led} led here, ");
+        let _ = write!(out, "leader for {led}, ");
     }
     let class = |number| if number == 0 { "" } else { " class=\"bad\"" };
     let _ = write!(
         out,
-        "<span{}>{offline} without a leader</span>, <span{}>{under_replicated} without all their replicas in sync</span></p>",
+        "<span{}>{offline} offline</span>, <span{}>{under_replicated} under-replicated</span></p>",
         class(offline),
         class(under_replicated)
     );
-    out.push_str("<table><tr><th>topic<th>partition<th>leader<th>epoch<th>replicas<th>in sync</tr>");
+    out.push_str("<table><tr><th>topic<th>partition<th>leader<th>leader epoch<th>replicas<th>ISR</tr>");
     for row in &page.partitions {
         partition(out, row);
     }
@@ -159,7 +159,7 @@ fn counters(out: &mut String, metrics: &str) {
         COUNTERS.iter().any(|start| line.starts_with(start))
             && !line.split(['{', ' ']).next().unwrap_or("").ends_with("_bucket")
     };
-    out.push_str("<h2>Counters</h2><table>");
+    out.push_str("<h2>Metrics</h2><table>");
     for line in metrics.lines().filter(wanted).take(COUNTER_LINES_MAX) {
         if let Some((name, value)) = line.rsplit_once(' ') {
             let _ = write!(out, "<tr><td><code>{}</code><td class=\"number\">{}</tr>", escape(name), escape(value));
@@ -219,32 +219,34 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_a_person_is_marked() {
+    fn problems_are_highlighted() {
         let text = render(&page(), "sakia_wal_fallback_partitions 2\n");
-        for part in
-            ["fenced", "<span class=\"bad\">none</span>", "\"bad\">3 without all", "2 partitions get", "and 5 more"]
-        {
+        for part in [
+            "fenced",
+            "<span class=\"bad\">none</span>",
+            "\"bad\">3 under-replicated",
+            "2 partitions use",
+            "and 5 more",
+        ] {
             assert!(text.contains(part), "{part} is missing in {text}");
         }
     }
 
     #[test]
-    fn a_controllers_page_shows_the_cluster_and_leads_nothing() {
+    fn controller_page_shows_cluster_and_quorum_leadership() {
         let mut page = page();
         page.process.role = Role::Controller;
         let text = render(&page, "");
-        for part in
-            ["Sakia controller 1", "index 7", "<td>4711<td", "1 topics, 6 partitions", "\"bad\">2 without a leader"]
-        {
+        for part in ["Sakia controller 1", "index 7", "<td>4711<td", "1 topics, 6 partitions", "\"bad\">2 offline"] {
             assert!(text.contains(part), "{part} is missing in {text}");
         }
-        assert!(!text.contains("led here") && !text.contains("object path"));
+        assert!(!text.contains("leader for") && !text.contains("remote WAL"));
         let leader = Some(BrokerId::new(4));
         let active = Some(ControllerEpoch::new(9));
         for (leadership, part) in [
             (Leadership { leader, term: 5, active }, "active controller in epoch 9, term 5"),
-            (Leadership { leader, term: 5, active: None }, "controller 4 leads in term 5"),
-            (Leadership { leader: None, term: 5, active: None }, "\"bad\">no controller leads"),
+            (Leadership { leader, term: 5, active: None }, "controller 4 is the leader in term 5"),
+            (Leadership { leader: None, term: 5, active: None }, "\"bad\">no controller leader"),
         ] {
             let text = render(&StatusPage { leadership: Some(leadership), ..page.clone() }, "");
             assert!(text.contains(part), "{part} is missing in {text}");
@@ -252,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_replica_is_called_one() {
+    fn read_replica_is_labeled() {
         let mut page = page();
         assert!(!render(&page, "").contains("read replica"));
         page.brokers[0].standing = Standing::Active;
@@ -268,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_of_histograms_stay_on_the_metrics_page() {
+    fn histogram_buckets_are_omitted() {
         let text = render(&page(), "sakia_wait_bucket{le=\"1\"} 3\nsakia_wait_count 3\nprocess_other 1\n");
         assert!(text.contains("sakia_wait_count") && !text.contains("sakia_wait_bucket"));
         assert!(!text.contains("process_other"));

@@ -1,9 +1,11 @@
-//! HTTP of a process: `/metrics` for Prometheus and `/`, a page that shows the cluster as this process sees it.
+//! The HTTP server of a broker or controller: `/metrics` for Prometheus, and a status page at `/` that shows this
+//! process's view of the cluster.
 //!
-//! Path: beside the path of a batch, on the control shard. hyper speaks HTTP/1 over the executor's own streams
-//! (`socket`); no other runtime is involved. Reading order: this page, `socket`, then `page` and `html` (Pure).
+//! The server runs on the control shard, off the data path. hyper handles HTTP/1 over the executor's own streams (see
+//! `socket`), so no other async runtime is needed.
 //!
-//! Invariant: connections, request heads and waits are bounded, so a scraper that hangs costs one slot for a minute.
+//! The number of connections, the size of request headers and all waits are bounded. A scraper that hangs holds one
+//! connection slot for one minute.
 
 mod html;
 mod page;
@@ -32,22 +34,24 @@ pub use page::{BrokerRow, PartitionRow, Process, StatusPage};
 
 use self::socket::Socket;
 
-/// Connections at once. At the bound a new one is closed at once: a scraper comes back by itself.
+/// Maximum number of open connections. Further connections are closed immediately, since scrapers retry.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Bytes of a request head. Above it hyper answers 431 and closes.
+/// Maximum size of the request line and headers. hyper responds to a larger request with 431 and closes the connection.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// Silence, or a request head or an answer that does not move on, after which a connection is closed.
+/// A connection is closed after it has been idle, or has stalled in a request or response, for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
-/// Ten of them are five minutes.
+/// Interval between rotations of the quantile windows. The ten retained windows cover five minutes.
 const TURN_EVERY: Duration = Duration::from_secs(300 / TURNS_KEPT as u64);
 
-/// Listens and serves until the shard ends. Call it on a shard; `status` is asked for each view of the page.
+/// Binds `address` and serves HTTP in background tasks until the shard stops.
+///
+/// This function must be called on a shard. `status` is called for each request for the status page.
 ///
 /// # Errors
-/// The address cannot be taken.
+/// Returns an error if the address cannot be bound.
 pub fn serve(address: SocketAddr, registry: Registry, status: Rc<dyn Fn() -> StatusPage>) -> io::Result<()> {
     serve_on(Listener::bind(address)?, registry, status);
     Ok(())
@@ -58,7 +62,7 @@ fn serve_on(listener: Listener, registry: Registry, status: Rc<dyn Fn() -> Statu
     spawn(Class::Background, accept(listener, Rc::new(Site { registry, status }))).detach();
 }
 
-/// Quantiles look back over some of these turns.
+/// Rotates the time windows over which quantiles are computed.
 async fn turn(registry: Registry) {
     loop {
         sleep(TURN_EVERY).await;
@@ -72,19 +76,19 @@ async fn accept(listener: Listener, site: Rc<Site>) {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::error!(%error, address = %listener.local_addr(), "http listener failed, no more scrapes");
+                tracing::error!(%error, address = %listener.local_addr(), "HTTP listener failed; metrics and the status page are unavailable");
                 return;
             }
         };
         let Some(slot) = Slot::take(&open) else {
-            tracing::warn!(peer = %stream.peer(), "http connection refused, {CONNECTIONS_MAX} are open");
+            tracing::warn!(peer = %stream.peer(), "rejected HTTP connection: the limit of {CONNECTIONS_MAX} connections is reached");
             continue;
         };
         spawn(Class::Background, converse(stream, site.clone(), slot)).detach();
     }
 }
 
-/// One of the connections that may be open; given back on drop.
+/// A permit for one open connection, which is released on drop.
 struct Slot(Rc<Cell<usize>>);
 
 impl Slot {
@@ -105,21 +109,22 @@ impl Drop for Slot {
 
 async fn converse(stream: Stream, site: Rc<Site>, slot: Slot) {
     let peer = stream.peer();
-    let answer = service_fn(move |request: Request<Incoming>| {
+    let service = service_fn(move |request: Request<Incoming>| {
         let site = site.clone();
         async move { Ok::<_, Infallible>(site.answer(&request).await) }
     });
     let socket = Socket::new(stream, STALLED_AFTER);
     let mut builder = http1::Builder::new();
-    // Without a timer hyper sets no limits of its own; the socket does. Who has sent all he has to say still gets his answer.
+    // hyper has no timer here, so the socket enforces the timeouts. A client that closes its sending side after the
+    // request still receives the response.
     builder.max_buf_size(HEAD_BYTES_MAX).header_read_timeout(None).half_close(true);
-    if let Err(error) = builder.serve_connection(socket, answer).await {
-        tracing::debug!(%error, %peer, "http connection ended");
+    if let Err(error) = builder.serve_connection(socket, service).await {
+        tracing::debug!(%error, %peer, "HTTP connection closed with an error");
     }
     drop(slot);
 }
 
-/// What is served.
+/// Routes requests to the metrics registry and the status page.
 struct Site {
     registry: Registry,
     status: Rc<dyn Fn() -> StatusPage>,
@@ -128,7 +133,8 @@ struct Site {
 impl Site {
     async fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, "text/plain; charset=utf-8", "only GET and HEAD\n");
+            let mut answer =
+                text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; use GET or HEAD\n", "only GET and HEAD\n");
             answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return answer;
         }
@@ -142,11 +148,15 @@ impl Site {
                 let metrics = self.scrape(Format::Prometheus).await;
                 text(StatusCode::OK, "text/html; charset=utf-8", html::render(&(self.status)(), &metrics))
             }
-            _ => text(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", "there are / and /metrics\n"),
+            _ => text(
+                StatusCode::NOT_FOUND,
+                "text/plain; charset=utf-8",
+                "not found; the available paths are / and /metrics\n",
+            ),
         }
     }
 
-    /// All metrics. Other tasks of the shard run between their portions: heartbeats do not wait for a large page.
+    /// Renders all metrics. It yields between chunks, so that a large scrape does not delay heartbeats on this shard.
     async fn scrape(&self, format: Format) -> String {
         let (mut page, mut text) = (self.registry.page(format), String::new());
         while page.write(&mut text) {

@@ -1,4 +1,4 @@
-//! What the status page says: a snapshot of the cluster as one process sees it. Pure.
+//! The data behind the status page: a snapshot of one process's view of the cluster. This module performs no I/O.
 
 use sakia_config::{Role, Settings};
 use sakia_controller::{Controller, Leadership};
@@ -6,101 +6,102 @@ use sakia_metadata::Image;
 use sakia_metadata::image::{Standing, TopicImage};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch};
 
-/// Partitions on the page. At the bound the rest is counted, not listed.
+/// Maximum number of partitions that the page lists. Further partitions are only counted.
 const PARTITIONS_MAX: usize = 2000;
 
-/// A snapshot.
+/// A snapshot of the cluster for the status page.
 #[derive(Clone, Debug)]
 pub struct StatusPage {
-    /// Who shows it.
+    /// The process that serves the page.
     pub process: Process,
-    /// Who leads the controllers, as a controller knows it.
+    /// The leadership of the controller quorum. Only a running controller reports it.
     pub leadership: Option<Leadership>,
-    /// Kafka's cluster id; empty until the controller was heard.
+    /// The cluster id, or an empty string until it has been received from the controller.
     pub cluster_id: String,
-    /// Index up to which the metadata is known; `None` before it is.
+    /// The index of the last applied metadata entry, or `None` before the metadata is loaded.
     pub metadata_index: Option<i64>,
-    /// Registered brokers.
+    /// The registered brokers.
     pub brokers: Vec<BrokerRow>,
-    /// All of the cluster's partitions, those that found no room on the page too.
+    /// Totals for the whole cluster, including partitions that are not listed.
     pub counts: Counts,
-    /// Partitions by topic name and number.
+    /// The listed partitions, sorted by topic name and partition index.
     pub partitions: Vec<PartitionRow>,
-    /// Partitions that found no room on the page.
+    /// The number of partitions that are not listed because of the page's size limit.
     pub partitions_left_out: usize,
 }
 
-/// How many there are, and how many need a person.
+/// Cluster-wide topic and partition counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
-    /// Topics.
+    /// The number of topics.
     pub topics: usize,
-    /// Partitions.
+    /// The number of partitions across all topics.
     pub partitions: usize,
-    /// Without a leader.
+    /// The number of partitions without a leader.
     pub offline: usize,
-    /// With an assigned replica that is not in sync.
+    /// The number of partitions whose ISR is smaller than their replica set.
     pub under_replicated: usize,
 }
 
-/// The process that shows a page.
+/// The identity and configuration of the process that serves the page.
 #[derive(Clone, Debug)]
 pub struct Process {
-    /// Its `node.id`.
+    /// The configured `node.id`.
     pub id: BrokerId,
-    /// What it is.
+    /// Whether the process is a broker or a controller.
     pub role: Role,
-    /// Its zone.
+    /// The configured `broker.rack`, which is usually an availability zone.
     pub rack: Option<String>,
-    /// Whether followers replicate through the bucket.
+    /// Whether followers replicate through the object store.
     pub object_path: ObjectPath,
 }
 
-/// State of the object path by the settings; what happens on it is in the counters.
+/// Whether the remote WAL is enabled in the config. Metrics report its runtime state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ObjectPath {
-    /// `remote.log.wal.storage.system.enable=true`.
+    /// Followers replicate through the object store (`remote.log.wal.storage.system.enable=true`).
     On,
-    /// Off: followers get record bytes.
+    /// Followers fetch records directly from the leader.
     Off,
 }
 
-/// One broker.
+/// A row of the broker table.
 #[derive(Clone, Debug)]
 pub struct BrokerRow {
-    /// Its id.
+    /// The broker's `node.id`.
     pub id: BrokerId,
-    /// `host:port` of its first listener.
+    /// The `host:port` of the broker's first listener.
     pub address: String,
-    /// Its registration.
+    /// The epoch of the broker's current registration.
     pub epoch: BrokerEpoch,
-    /// Its zone.
+    /// The broker's rack, if it has one.
     pub rack: Option<String>,
-    /// What it may do.
+    /// Whether the broker is active, fenced or shutting down.
     pub standing: Standing,
-    /// Whether it copies from the bucket for consumers, and is assigned to nothing.
+    /// Whether the broker is a read replica, which serves consumers from the object store and has no assigned
+    /// partitions.
     pub is_read_replica: bool,
 }
 
-/// One partition.
+/// A row of the partition table.
 #[derive(Clone, Debug)]
 pub struct PartitionRow {
-    /// Topic.
+    /// The topic name.
     pub topic: String,
-    /// Number.
+    /// The partition index.
     pub partition: usize,
-    /// Leader.
+    /// The current leader, or `None` if the partition is offline.
     pub leader: Option<BrokerId>,
-    /// Its epoch.
+    /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// Assigned brokers.
+    /// The assigned replicas, in assignment order.
     pub replicas: Vec<BrokerId>,
-    /// In-sync replicas, by id.
+    /// The in-sync replicas, sorted by broker id.
     pub isr: Vec<BrokerId>,
 }
 
 impl PartitionRow {
-    /// Whether an assigned replica is not in sync.
+    /// Returns whether any assigned replica is missing from the ISR.
     #[must_use]
     pub fn is_under_replicated(&self) -> bool {
         self.isr.len() < self.replicas.len()
@@ -108,13 +109,14 @@ impl PartitionRow {
 }
 
 impl StatusPage {
-    /// A broker's page.
+    /// Builds a broker's status page from its metadata image.
     #[must_use]
     pub fn of_broker(settings: &Settings, image: &Image) -> Self {
         Self::of(Process::of(settings, Role::Broker), image)
     }
 
-    /// A controller's page; without a cluster while its log is opened.
+    /// Builds a controller's status page. `controller` is `None` while the metadata log is being opened, and the page
+    /// then has no cluster data.
     #[must_use]
     pub fn of_controller(settings: &Settings, controller: Option<&Controller>) -> Self {
         let process = Process::of(settings, Role::Controller);

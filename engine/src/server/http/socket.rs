@@ -1,8 +1,9 @@
-//! A stream of the executor as hyper wants it: poll-shaped reads and writes over completion-shaped ones.
+//! Adapts the executor's completion-based [`Stream`] to hyper's poll-based `Read` and `Write` traits.
 //!
-//! An operation owns its memory while it is in flight, so bytes pass through a buffer of the socket in each direction.
-//! Invariant: at most one receive and one send are in flight; an error ends the connection.
-//! Cost: one copy per direction. Pages and scrapes are small and rare.
+//! An operation owns its buffer while it is in flight, so data is copied once in each direction. This is acceptable
+//! because scrapes and page views are small and infrequent.
+//!
+//! At most one receive and one send are in flight, and any error ends the connection.
 
 use std::future::Future;
 use std::io;
@@ -14,10 +15,10 @@ use bytes::{Buf, Bytes, BytesMut};
 use hyper::rt::{Read, ReadBufCursor, Write};
 use sakia_io::{Sleep, Stream, sleep};
 
-/// Bytes of one receive.
+/// Size of the buffer for one receive.
 const RECEIVE_BYTES: usize = 8 << 10;
 
-/// Bytes of one send; hyper is told to wait with the rest.
+/// Maximum size of one send. A larger write is accepted partially, and hyper submits the rest later.
 const SEND_BYTES_MAX: usize = 64 << 10;
 
 type InFlight<T> = Pin<Box<dyn Future<Output = T>>>;
@@ -29,8 +30,8 @@ pub(super) struct Socket {
     sending: Option<InFlight<io::Result<()>>>,
     closing: Option<InFlight<io::Result<()>>>,
     stalled_after: Duration,
-    /// Moves on whenever a send begins or is done: a request must be complete and an answer must flow before it. The time in which an answer is
-    /// made counts for neither.
+    /// The time by which the request must be complete or the send in flight must finish. It is reset whenever a send
+    /// starts or finishes, so the time spent building a response does not count.
     deadline: Pin<Box<Sleep>>,
 }
 
@@ -49,10 +50,10 @@ impl Socket {
 
     fn wait<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         ready!(self.deadline.as_mut().poll(cx));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer stalled")))
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "HTTP connection timed out")))
     }
 
-    /// Ready when no send is in flight.
+    /// Returns `Ready` once no send is in flight.
     fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(sending) = &mut self.sending else { return Poll::Ready(Ok(())) };
         let Poll::Ready(result) = sending.as_mut().poll(cx) else { return self.wait(cx) };
@@ -92,7 +93,7 @@ impl Write for Socket {
         let stream = this.stream.clone();
         this.deadline = Box::pin(sleep(this.stalled_after));
         this.sending = Some(Box::pin(async move { stream.send(piece).await }));
-        // Begins the send; its end is seen by the next write or flush.
+        // This poll starts the send. The next write or flush observes its completion.
         match this.poll_sent(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             _ => Poll::Ready(Ok(len)),
@@ -129,7 +130,7 @@ mod tests {
     const PORT: u16 = 8080;
 
     #[test]
-    fn an_answer_to_a_request_that_came_at_the_last_moment_is_sent() {
+    fn response_is_sent_for_request_that_arrives_just_before_timeout() {
         let world = World::new(1);
         let (broker, scraper) = (world.machine("broker"), world.machine("scraper"));
         let answering = async {

@@ -1,4 +1,4 @@
-//! Requests over a real socket on an io_uring shard.
+//! Tests of the HTTP server, mostly over real sockets on an io_uring shard.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -26,7 +26,7 @@ fn page() -> StatusPage {
     }
 }
 
-/// A site on a shard of its own, with a counter per label so that its scrape has a certain size.
+/// An HTTP server on its own shard. The number of registered series controls the size of a scrape.
 struct Server {
     address: SocketAddr,
     stop: Signal,
@@ -45,30 +45,31 @@ impl Server {
                 for number in 0..series {
                     family.with(&[&format!("{number:060}")]).increment();
                 }
-                let listener = Listener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a free port");
+                let listener =
+                    Listener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("failed to bind a free port");
                 told.send(listener.local_addr()).expect("the test waits");
                 serve_on(listener, registry, Rc::new(page));
                 ended.wait().await;
             })
         };
         let spec = ShardSpec { name: "http".to_owned(), cpu: None };
-        let shard = Threads.start(spec, Box::new(main)).expect("a shard");
-        let address = address.recv_timeout(Duration::from_secs(10)).expect("the shard starts");
+        let shard = Threads.start(spec, Box::new(main)).expect("failed to start the shard");
+        let address = address.recv_timeout(Duration::from_secs(10)).expect("the shard did not start");
         Self { address, stop, shard: Some(shard) }
     }
 
     fn connect(&self) -> TcpStream {
-        let stream = TcpStream::connect(self.address).expect("the server listens");
-        stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a valid timeout");
+        let stream = TcpStream::connect(self.address).expect("failed to connect");
+        stream.set_read_timeout(Some(Duration::from_secs(10))).expect("failed to set the read timeout");
         stream
     }
 
-    /// Sends `request`, closes the sending side, reads everything.
+    /// Sends `request` and reads the response until the server closes the connection.
     fn ask(&self, request: &str) -> String {
         let mut stream = self.connect();
-        stream.write_all(request.as_bytes()).expect("sent");
+        stream.write_all(request.as_bytes()).expect("failed to send the request");
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("answered and closed");
+        stream.read_to_string(&mut answer).expect("failed to read the response");
         answer
     }
 }
@@ -83,7 +84,7 @@ impl Drop for Server {
 const CLOSE: &str = "Host: x\r\nConnection: close\r\n\r\n";
 
 #[test]
-fn each_address_gives_what_it_says() {
+fn requests_are_routed_by_method_and_path() {
     let server = Server::start(1);
     let metrics = server.ask(&format!("GET /metrics HTTP/1.1\r\n{CLOSE}"));
     assert!(metrics.starts_with("HTTP/1.1 200") && metrics.contains("version=0.0.4"), "{metrics}");
@@ -98,7 +99,7 @@ fn each_address_gives_what_it_says() {
 }
 
 #[test]
-fn head_gives_the_length_and_no_body() {
+fn head_returns_content_length_without_body() {
     let server = Server::start(1);
     let whole = server.ask(&format!("GET /metrics HTTP/1.1\r\n{CLOSE}"));
     let (_, body) = whole.split_once("\r\n\r\n").expect("a body");
@@ -108,7 +109,7 @@ fn head_gives_the_length_and_no_body() {
 }
 
 #[test]
-fn a_scrape_of_several_sends_comes_whole() {
+fn scrape_larger_than_one_send_is_complete() {
     let server = Server::start(5000);
     let answer = server.ask(&format!("GET /metrics HTTP/1.1\r\n{CLOSE}"));
     assert!(answer.len() > 3 * (64 << 10), "{} bytes", answer.len());
@@ -116,7 +117,7 @@ fn a_scrape_of_several_sends_comes_whole() {
 }
 
 #[test]
-fn other_tasks_run_while_a_large_page_is_written() {
+fn large_scrape_yields_to_other_tasks() {
     let world = World::new(1);
     let machine = world.machine("broker");
     let scrape = async {
@@ -137,7 +138,7 @@ fn other_tasks_run_while_a_large_page_is_written() {
     };
     let (lines, turns) = world.block_on(&machine, Duration::from_secs(10), scrape).unwrap();
     assert_eq!(lines, 10_002);
-    assert!(turns >= 5, "only {turns} turns");
+    assert!(turns >= 5, "the other task ran only {turns} times");
 }
 
 #[test]
@@ -149,13 +150,13 @@ fn one_connection_serves_many_requests() {
 }
 
 #[test]
-fn what_is_not_http_is_refused_and_others_go_on() {
+fn malformed_requests_are_rejected_and_server_keeps_running() {
     let server = Server::start(1);
     let refused = server.ask("\u{0}\u{1}\u{2}\r\n\r\n");
     assert!(refused.starts_with("HTTP/1.1 400"), "{refused}");
     let long = format!("GET / HTTP/1.1\r\nX: {}\r\n{CLOSE}", "x".repeat(2 * HEAD_BYTES_MAX));
     let mut stream = server.connect();
-    // The server may close before all of it was taken.
+    // The server may close the connection before it has read the whole request.
     let _ = stream.write_all(long.as_bytes());
     let mut first = [0; 12];
     if stream.read_exact(&mut first).is_ok() {
@@ -165,13 +166,13 @@ fn what_is_not_http_is_refused_and_others_go_on() {
 }
 
 #[test]
-fn connections_above_the_bound_are_closed_and_places_come_back() {
+fn connection_limit_is_enforced_and_permits_are_released() {
     let server = Server::start(1);
     let mut held: Vec<TcpStream> = (0..CONNECTIONS_MAX).map(|_| server.connect()).collect();
     for stream in &mut held {
         stream.write_all(b"GET /none HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
         let mut first = [0; 12];
-        stream.read_exact(&mut first).expect("each has a place");
+        stream.read_exact(&mut first).expect("a connection within the limit should be served");
         assert_eq!(&first, b"HTTP/1.1 404");
     }
     let mut one_more = server.connect();
@@ -186,6 +187,6 @@ fn connections_above_the_bound_are_closed_and_places_come_back() {
         if asked.is_ok() && stream.read_to_string(&mut answer).is_ok() && answer.starts_with("HTTP/1.1 200") {
             break;
         }
-        assert!(std::time::Instant::now() < deadline, "no place came back");
+        assert!(std::time::Instant::now() < deadline, "no connection permit was released");
     }
 }
