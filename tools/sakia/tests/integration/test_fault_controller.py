@@ -118,5 +118,7 @@ def test_quorum_survives_leader_crashes_and_a_lost_disk(sandbox):
     creator.assert_topics_exist()
     creator.assert_partitions_usable()
     verify_producer(cluster, producer)
+    started = time.monotonic()
     for node in (*cluster.brokers, *cluster.controllers):
         cluster.stop_node(node, signal.SIGTERM)
+    assert time.monotonic() - started < latency_bound(30)
