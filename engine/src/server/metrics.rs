@@ -61,15 +61,15 @@ impl ServerMetrics {
     fn new(registry: &Registry) -> Self {
         let state = Description::new(
             "kafka_server_kafkaserver_brokerstate",
-            "1 until the controller lets this broker serve, 3 while it does, 6 when it stops.",
+            "Broker state: 1 while starting, 3 while running, 6 while shutting down.",
         );
         let queue = Description::new(
             "kafka_network_requestchannel_requestqueuesize",
-            "Messages, requests among them, that a shard has not taken yet.",
+            "Messages waiting in the shard's mailbox, including requests.",
         );
         let queue = queue.labels(&["shard"]).kafka("kafka.network:type=RequestChannel,name=RequestQueueSize");
         let idle = |name| {
-            let help = "Part of the last second in which shards had nothing to do, 0 to 1.";
+            let help = "Fraction of the last second for which shards were idle, from 0 to 1.";
             Description::new(name, help).labels(&["shard"]).unit(Unit::Millionth)
         };
         let idle_together = |name, kafka| registry.gauges(idle(name).whole(Whole::Mean).kafka(kafka));

@@ -20,21 +20,25 @@ pub fn markdown(register_process_metrics: impl FnOnce(&Registry)) -> String {
     let process = Registry::new();
     register_process_metrics(&process);
     let mut page = String::from(
-        "# Metrics\n\nPrinted from the code by `cargo xtask docs`; a test fails when this page differs. Every process shows its own at \
-         `/metrics` (`http.port`).\n\nWhere Apache Kafka has the same, its JMX object stands beside it, and the name is the one that the usual rules \
-         of the Prometheus JMX exporter give it, with labels in lower case (`lowercaseOutputLabelNames`). So boards and alarms that ask for these \
-         names work, such as Strimzi's and Grafana's; Confluent's ask for others. Panels stay empty that show a JVM, ZooKeeper, converted messages, \
-         time in a queue of requests, or votes, rates and the channel of Kafka's controllers; those of single partitions need \
-         `metrics.partitions.enable`.\n\nSummaries show the last five minutes of all \
-         shards together; a quantile is off by at most an eighth of the width of its histogram's bucket, mostly by a few percent of its \
-         value. Nothing is ever reset by a scrape. Gauges have one value for a broker, as in Kafka; where one has the label `shard`, each shard \
-         has its own: add numbers up, and take the average of ratios.\n",
+        "# Metrics\n\n\
+         This page is generated from the code by `cargo xtask docs`, and a test fails if it is out of date. Every\n\
+         process serves its metrics at `/metrics` on `http.port`.\n\n\
+         If Apache Kafka has the same metric, the table lists its JMX object name. The metric then has the name\n\
+         that the usual Prometheus JMX exporter rules produce, with lowercase labels\n\
+         (`lowercaseOutputLabelNames`). Dashboards and alerts that use these names work, such as Strimzi's and\n\
+         Grafana's. Confluent's use different names. Panels for the JVM, ZooKeeper, message conversions, request\n\
+         queue time, and the votes, rates and channel of Kafka's controllers remain empty. Per-partition panels\n\
+         require `metrics.partitions.enable`.\n\n\
+         Summaries cover the last five minutes across all shards. The error of a quantile is at most one eighth\n\
+         of the width of its histogram bucket, and usually a few percent of its value. A scrape never resets a\n\
+         metric. Gauges have one value per broker, as in Kafka. A gauge with the `shard` label has one value per\n\
+         shard: sum the counts and average the ratios.\n",
     );
     let parts = [("Broker", broker), ("Controller", controller), ("Process", process.describe())];
     for (title, families) in parts {
         let _ = write!(
             page,
-            "\n## {title}\n\n| name | kind | labels | says | in Kafka |\n| --- | --- | --- | --- | --- |\n"
+            "\n## {title}\n\n| Name | Type | Labels | Description | Kafka MBean |\n| --- | --- | --- | --- | --- |\n"
         );
         for Described { name, kind, labels, help, kafka } in families {
             let labels = labels.iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(" ");
