@@ -1,7 +1,9 @@
-//! `baseline`: the loads of KIP-1176's test and their acks=all twins, on every side in turns.
+//! The `baseline` scenario: runs the workloads of the KIP-1176 performance test, and their `acks=all` variants, against
+//! each system under test.
 //!
-//! All clusters are up for the whole run and rest while another one is measured. A B C A B C: what else the machine
-//! does meets every side. A first, shorter round warms up (class loading, JIT, connections) and is not kept.
+//! All clusters stay up for the whole run and are idle while another one is measured. The systems are interleaved (A B
+//! C A B C), so that background noise on the machine affects all of them alike. A shorter first round warms up class
+//! loading, the JIT compiler and connections, and its results are discarded.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,35 +21,36 @@ use crate::side::Side;
 use crate::usage::Meter;
 use crate::{figures, machine, page, table};
 
-/// Paced records of the round that is not kept, behind those that the load itself does not count.
+/// Number of paced records in the warm-up round, in addition to the warm-up records that every end-to-end workload
+/// sends.
 const WARM_UP_PACED: u32 = 10;
 
-/// Arguments of `baseline`.
+/// Command-line arguments of `baseline`.
 #[derive(Args)]
 pub(crate) struct BaselineArguments {
-    /// Rounds that count
+    /// Number of measured rounds
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// One round of a third of the records: below 3 minutes
+    /// Run one round with a third of the records, which takes less than 3 minutes
     #[arg(long)]
     quick: bool,
-    /// Records of 2000 bytes per load
+    /// Number of 2000-byte records per produce workload
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1000..=10_000_000))]
     records: u32,
-    /// Records of 1600 bytes sent alone, per end-to-end load
+    /// Number of 1600-byte records, sent one at a time, per end-to-end workload
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(10..=10_000))]
     paced_records: u32,
-    /// Milliseconds from one of these to the next
+    /// Interval between paced records, in milliseconds
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     paced_every: u64,
-    /// Who takes part
+    /// Systems to compare
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Side::ALL)]
     sides: Vec<Side>,
     #[command(flatten)]
     places: Places,
 }
 
-/// Runs it all and prints the tables.
+/// Runs all rounds and prints one table per workload.
 pub(crate) fn run(arguments: &BaselineArguments) -> Result<(), Failure> {
     let plan = Plan::of(arguments);
     let mut run = results::facts();
@@ -64,7 +67,7 @@ pub(crate) fn run(arguments: &BaselineArguments) -> Result<(), Failure> {
         }
     }
     let (before, now) = (&run["load_before"], machine::load());
-    println!("\nmedians over {} round(s); load of the machine was {before} before, is {now}", plan.rounds);
+    println!("\nmedians of {} round(s); load average was {before} before the run and is {now} now", plan.rounds);
     plan.results.as_deref().map_or(Ok(()), page::write)
 }
 
@@ -131,11 +134,11 @@ impl Plan {
     }
 }
 
-/// What runs; the sides of Sakia share one cluster.
+/// The running clusters. All Sakia replication modes share one cluster.
 struct Clusters {
     sakia: Option<Cluster>,
     kafka: Option<Cluster>,
-    /// Held for its drop, behind the clusters.
+    /// Declared after the clusters, so that it removes their parent directory after they have stopped.
     _data: Emptied,
 }
 
@@ -158,7 +161,7 @@ impl Clusters {
         Ok(Self { sakia, kafka, _data: data })
     }
 
-    /// Saves what the processes wrote and says where.
+    /// Saves the logs of all processes and appends their location to the error message.
     fn explain(&self, why: Failure) -> Failure {
         let to = machine::target().join(format!("perf-failed-{}", std::process::id()));
         let mut text = format!("{why}; logs:");
@@ -175,7 +178,7 @@ impl Clusters {
 
     fn of(&self, side: Side) -> &Cluster {
         let cluster = if side == Side::Kafka { &self.kafka } else { &self.sakia };
-        cluster.as_ref().expect("a side that takes part was started")
+        cluster.as_ref().expect("a cluster was started for every selected system")
     }
 }
 
@@ -191,7 +194,7 @@ fn brief(sample: &Sample) -> String {
     let acknowledged = sample.acknowledged;
     let mut text = format!("ack p50 {:.2} ms, p99 {:.2} ms", acknowledged.p50_ms, acknowledged.p99_ms);
     if let Some(consumed) = sample.consumed {
-        text += &format!("; end to end p50 {:.2} ms, p99 {:.2} ms", consumed.p50_ms, consumed.p99_ms);
+        text += &format!("; end-to-end p50 {:.2} ms, p99 {:.2} ms", consumed.p50_ms, consumed.p99_ms);
     }
     if let Some(rate) = sample.records_per_second {
         text += &format!("; {rate:.0} records/s");

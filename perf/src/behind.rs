@@ -1,10 +1,11 @@
-//! `behind`: how fast a follower that was away gets what it lacks, beside what its disk takes in a row.
+//! The `behind` scenario: compares the catch-up rate of a lagging follower with the sequential write rate of its disk.
 //!
-//! Its broker is killed, and the leader goes on taking records, which go into the bucket. Once the broker is back, time counts from its first
-//! record until it is in sync, and all is synced. Before and after, the same disk takes as many bytes one after the other, past the page cache and synced in the
-//! end, as segments are.
+//! The follower's broker is killed while the leader keeps accepting records and uploading them to the remote WAL. After
+//! the broker restarts, the clock runs from its first fetched record until it has rejoined the ISR and its data is
+//! synced. Before and after that, `dd` writes the same number of bytes to the same disk with direct I/O and a final
+//! sync, which is how segments are written.
 //!
-//! Leader and bucket share the processors with the follower here: where it has its own, it gets on faster.
+//! The leader and the bucket share CPUs with the follower here, so a follower on its own machine catches up faster.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -28,31 +29,31 @@ use crate::through_bucket::topic_at;
 use crate::wire::Leader;
 
 const RECORD_BYTES: u32 = 2_000;
-/// Up to so much the bucket keeps in memory; more shares the disk with the follower.
+/// Largest backlog that the bucket keeps in memory. A larger one is stored on the follower's disk.
 const IN_MEMORY_MB_MAX: u32 = 4_000;
-/// Clients begin with the first broker, so the other one is away.
+/// Clients bootstrap from broker 1, so it is the leader and broker 2 is the one that is killed.
 const LEADER: i32 = 1;
 const FOLLOWER: i32 = 2;
 const STARTS_WITHIN: Duration = Duration::from_secs(60);
 const WRITTEN_WITHIN: Duration = Duration::from_mins(10);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// Each lasts for half a minute.
+/// Each attempt waits for up to 30 seconds.
 const LOOKS_IN_SYNC: usize = 20;
 
-/// Arguments of `behind`.
+/// Command-line arguments of `behind`.
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// For how many seconds records are written while the follower is away
+    /// Seconds of records to produce while the follower is down
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(10..=3600))]
     seconds: u32,
-    /// Load in MB per second
+    /// Produce rate in MB per second
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rate: u32,
     #[command(flatten)]
     places: Places,
 }
 
-/// Runs it and prints the table.
+/// Runs the scenario, prints the results and saves them.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let places = &arguments.places;
     cluster::jars(&places.libs())?;
@@ -70,7 +71,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let (leaders_page, followers_page) = cluster.pages().split_at(1);
     let began = first_record(followers_page)?;
     wait_in_sync(&cluster, &topic)?;
-    // Its last segment, too.
+    // Include the time to sync the follower's active segment.
     sync()?;
     let took = began.elapsed();
     let from_leader = counts::read(leaders_page)?.get("replication_bytes").copied().unwrap_or_default();
@@ -78,21 +79,21 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let (rate, disk) = (f64::from(megabytes) / took.as_secs_f64(), f64::midpoint(disk_before, disk_after));
     let figures = [
         Figure {
-            name: "a follower's rate, of that of its disk",
+            name: "catch-up rate relative to disk write rate",
             value: rate / disk * 100.0,
             unit: "%",
             target: Target::AtLeast(80.0),
         },
         Figure {
-            name: "record bytes that came from the leader",
+            name: "records fetched directly from the leader",
             value: from_leader / 1e6 / f64::from(megabytes) * 100.0,
             unit: "%",
             target: Target::AtMost(1.0),
         },
     ];
-    println!("\nbehind: a follower lacks {} s of {} MB/s", arguments.seconds, arguments.rate);
-    println!("it is in sync after {:.1} s, with {rate:.0} MB/s", took.as_secs_f64());
-    println!("its disk takes {disk_before:.0} MB/s in a row before, and {disk_after:.0} after");
+    println!("\nbehind: the follower is missing {} s of records at {} MB/s", arguments.seconds, arguments.rate);
+    println!("caught up in {:.1} s at {rate:.0} MB/s", took.as_secs_f64());
+    println!("sequential disk write rate: {disk_before:.0} MB/s before, {disk_after:.0} MB/s after");
     figures::print(&figures);
     let found = json!({
         "cluster": cluster.remarks,
@@ -100,7 +101,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         "rate_mb": arguments.rate,
         "caught_up_mb_second": rate,
         "disk_mb_second": [disk_before, disk_after],
-        "figures": figures::to_json(&figures),
+        "measurements": figures::to_json(&figures),
     });
     results::keep(places, "behind", found)
 }
@@ -120,9 +121,9 @@ fn write(arguments: &Arguments, cluster: &Cluster, topic: &str) -> Result<(), Fa
     producer_perf::run(load).map(drop)
 }
 
-/// MB per second that the disk takes, of about so many MB.
+/// Writes `megabytes` MiB sequentially to a file in `dir` and returns the rate in MB per second.
 fn in_a_row(folder: &Path, megabytes: u32) -> Result<f64, Failure> {
-    let file = folder.join("in-a-row");
+    let file = folder.join("sequential-write");
     let (to, count) = (format!("of={}", file.display()), format!("count={megabytes}"));
     let words = ["dd", "if=/dev/zero", &to, "bs=1M", &count, "oflag=direct", "conv=fdatasync", "status=none"]
         .map(str::to_owned);
@@ -135,18 +136,18 @@ fn in_a_row(folder: &Path, megabytes: u32) -> Result<f64, Failure> {
     Ok(f64::from(megabytes) * f64::from(1 << 20) / 1e6 / took.as_secs_f64())
 }
 
-/// Waits for the follower's first record: until then its process only starts.
+/// Waits until the follower has fetched its first record, so that process startup is excluded from the measurement.
 fn first_record(page: &[(String, SocketAddr)]) -> Result<Instant, Failure> {
     let deadline = Instant::now() + STARTS_WITHIN;
     while Instant::now() < deadline {
-        // Nobody answers there at first.
+        // The scrape fails until the broker has opened its HTTP port.
         let fetched = counts::read(page).ok().and_then(|counts| counts.get("fetched_bytes").copied());
         if fetched.is_some_and(|bytes| bytes > 0.0) {
             return Ok(Instant::now());
         }
         thread::sleep(LOOK_EVERY);
     }
-    Err(Failure::new("the follower reads nothing from the bucket"))
+    Err(Failure::new("timed out waiting for the follower to fetch from the remote WAL"))
 }
 
 fn wait_in_sync(cluster: &Cluster, topic: &str) -> Result<(), Failure> {
@@ -155,5 +156,5 @@ fn wait_in_sync(cluster: &Cluster, topic: &str) -> Result<(), Failure> {
             return Ok(());
         }
     }
-    Err(Failure::new("the follower does not come back in sync"))
+    Err(Failure::new("timed out waiting for the follower to rejoin the ISR"))
 }

@@ -1,4 +1,4 @@
-//! What Sakia's brokers counted meanwhile, from their `/metrics`: sums over brokers and labels, as differences.
+//! Scrapes `/metrics` from Sakia's brokers and sums each metric over all brokers and labels.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -9,7 +9,8 @@ use crate::failure::Failure;
 
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Name in results, name on the page. A topic's counts come from its leader, so adding brokers counts nothing twice.
+/// The scraped metrics, as pairs of the key in the results and the Prometheus name. Only the leader reports a topic's
+/// counters, so summing over brokers counts nothing twice.
 const COUNTED: [(&str, &str); 15] = [
     ("replication_bytes", "kafka_server_brokertopicmetrics_replicationbytesout_total"),
     ("replication_control_bytes", "sakia_replication_control_bytes_out_total"),
@@ -28,14 +29,15 @@ const COUNTED: [(&str, &str); 15] = [
     ("client_gets", "kafka_server_remote_fetch_requests_total"),
 ];
 
-/// Sums by name in results.
+/// Metric totals, indexed by their key in the results.
 pub(crate) type Counts = BTreeMap<&'static str, f64>;
 
-/// Reads the pages of all brokers; no pages give no counts.
+/// Scrapes all endpoints and sums the values. The result is empty if there are no endpoints.
 pub(crate) fn read(pages: &[(String, SocketAddr)]) -> Result<Counts, Failure> {
     let mut counts = Counts::new();
     for (name, address) in pages {
-        let page = page(*address).map_err(|error| Failure::of(format!("/metrics of {name}"), error))?;
+        let page =
+            page(*address).map_err(|error| Failure::of(format!("failed to scrape /metrics of {name}"), error))?;
         for (short, value) in parse(&page) {
             *counts.entry(short).or_default() += value;
         }
@@ -43,23 +45,24 @@ pub(crate) fn read(pages: &[(String, SocketAddr)]) -> Result<Counts, Failure> {
     Ok(counts)
 }
 
-/// `after - before`, by name.
+/// Returns `after - before` for each metric.
 pub(crate) fn difference(before: &Counts, after: &Counts) -> Counts {
     after.iter().map(|(name, value)| (*name, value - before.get(name).unwrap_or(&0.0))).collect()
 }
 
-/// A histogram, summed over brokers and labels: observations up to each bound in seconds.
+/// A Prometheus histogram summed over brokers and labels, as pairs of an upper bound in seconds and a cumulative count.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Buckets(Vec<(f64, f64)>);
 
-/// What the store took for its PUTs.
+/// The histogram of remote WAL PUT latencies.
 pub(crate) const PUT_SECONDS: &str = "kafka_server_remote_wal_put_seconds";
 
-/// Reads the histogram `name` of all brokers.
+/// Scrapes the histogram `name` from all endpoints and merges it.
 pub(crate) fn buckets(pages: &[(String, SocketAddr)], name: &str) -> Result<Buckets, Failure> {
     let mut all = Buckets::default();
     for (broker, address) in pages {
-        let page = page(*address).map_err(|error| Failure::of(format!("/metrics of {broker}"), error))?;
+        let page =
+            page(*address).map_err(|error| Failure::of(format!("failed to scrape /metrics of {broker}"), error))?;
         all.add(&page, name);
     }
     Ok(all)
@@ -81,7 +84,7 @@ impl Buckets {
         }
     }
 
-    /// What was observed since `earlier`.
+    /// Returns the observations that were added after the snapshot `earlier`.
     pub(crate) fn since(&self, earlier: &Self) -> Self {
         let before = |bound: f64| {
             earlier.0.iter().find(|(known, _)| known.total_cmp(&bound).is_eq()).map_or(0.0, |(_, count)| *count)
@@ -89,7 +92,7 @@ impl Buckets {
         Self(self.0.iter().map(|(bound, count)| (*bound, count - before(*bound))).collect())
     }
 
-    /// Seconds below which this share of the observations lies, taken as even within a bucket. 0 without any.
+    /// Estimates a quantile in seconds by linear interpolation within its bucket. Returns 0 if the histogram is empty.
     pub(crate) fn quantile(&self, share: f64) -> f64 {
         let all = self.0.last().map_or(0.0, |(_, all)| *all);
         if all <= 0.0 {
@@ -116,7 +119,7 @@ fn page(address: SocketAddr) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Lines as `name{labels} value`; others are passed over.
+/// Parses lines of the form `name{labels} value`, and skips metrics that are not in [`SCRAPED_METRICS`].
 fn parse(page: &str) -> Vec<(&'static str, f64)> {
     let row = |line: &str| {
         let (name, value) = line.rsplit_once(' ')?;
@@ -132,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_lie_within_their_bucket() {
+    fn quantiles_are_interpolated_within_a_bucket() {
         let page = "a_bucket{le=\"0.005\"} 10\na_bucket{le=\"0.010\"} 30\na_bucket{le=\"+Inf\"} 40\nab_bucket{le=\"0.005\"} 99\n";
         let (mut before, mut after) = (Buckets::default(), Buckets::default());
         before.add(page, "a");
@@ -140,12 +143,12 @@ mod tests {
         after.add(page, "a");
         let since = after.since(&before);
         assert!((since.quantile(0.25) - 0.005).abs() < 1e-9 && (since.quantile(0.5) - 0.0075).abs() < 1e-9);
-        assert!((since.quantile(0.99) - 0.01).abs() < 1e-9, "the last bucket has no end");
+        assert!((since.quantile(0.99) - 0.01).abs() < 1e-9, "the +Inf bucket reports its lower bound");
         assert!(before.since(&before).quantile(0.5).abs() < 1e-9);
     }
 
     #[test]
-    fn labels_do_not_matter_and_differences_are_taken() {
+    fn parse_ignores_labels_and_difference_subtracts() {
         let page = "# HELP x y\nsakia_references_out_total 7\nsakia_wal_fallbacks_total{reason=\"a b\"} 2\nother 9\n";
         assert_eq!(parse(page), [("references", 7.0), ("fallbacks", 2.0)]);
         let (before, after) = (Counts::from([("puts", 2.0)]), Counts::from([("puts", 5.0), ("gets", 1.0)]));

@@ -1,11 +1,11 @@
-//! Figures beside their targets: a table for people, the same for the line that keeps them, and from there for a page. Pure.
+//! Measurements with pass/fail targets, and their terminal, JSON and Markdown formats.
 
 use serde_json::{Map, Value, json};
 
 const AT_MOST: &str = "at most";
 const AT_LEAST: &str = "at least";
 
-/// What a figure is to be.
+/// The bound that a measurement must satisfy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target {
     AtMost(f64),
@@ -13,7 +13,7 @@ pub(crate) enum Target {
 }
 
 impl Target {
-    /// Which bound it is, in words, and where it lies.
+    /// Returns the comparison in words and the limit.
     fn parts(self) -> (&'static str, f64) {
         match self {
             Self::AtMost(target) => (AT_MOST, target),
@@ -30,7 +30,7 @@ impl Target {
     }
 }
 
-/// One figure beside its target.
+/// A measured value and its target.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Figure {
     pub(crate) name: &'static str,
@@ -39,7 +39,7 @@ pub(crate) struct Figure {
     pub(crate) target: Target,
 }
 
-/// A line for each.
+/// Prints one line per measurement.
 pub(crate) fn print(figures: &[Figure]) {
     println!("{:<46} {:>10}           target", "", "measured");
     for Figure { name, value, unit, target } in figures {
@@ -48,7 +48,7 @@ pub(crate) fn print(figures: &[Figure]) {
     }
 }
 
-/// By name.
+/// Converts measurements to a JSON object that is keyed by their names.
 pub(crate) fn to_json(figures: &[Figure]) -> Map<String, Value> {
     let value = |figure: &Figure| {
         let (bound, target) = figure.target.parts();
@@ -57,12 +57,12 @@ pub(crate) fn to_json(figures: &[Figure]) -> Map<String, Value> {
     figures.iter().map(|figure| (figure.name.to_owned(), value(figure))).collect()
 }
 
-/// What [`to_json`] gave, as a table of a page.
+/// Renders the output of [`to_json`] as a Markdown table.
 pub(crate) fn to_page(figures: &Map<String, Value>) -> String {
     let row = |(name, figure): (&String, &Value)| {
         let number = |key: &str| figure[key].as_f64().unwrap_or(f64::NAN);
         let limit = number("target");
-        // The first lines had no other bound.
+        // Older results have no `bound` key; all of their targets are upper bounds.
         let target = if figure["bound"] == AT_LEAST { Target::AtLeast(limit) } else { Target::AtMost(limit) };
         let (value, bound, unit) = (number("measured"), target.parts().0, figure["unit"].as_str().unwrap_or_default());
         let wanted = format!("{bound} {limit} {unit}");
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_judges_kept_figures_as_the_run_did() {
+    fn markdown_shows_verdicts_of_saved_measurements() {
         let figure = |name, value, target| Figure { name, value, unit: "%", target };
         let figures = [figure("a", 2.0, Target::AtMost(2.0)), figure("b", 79.0, Target::AtLeast(80.0))];
         let page = to_page(&to_json(&figures));

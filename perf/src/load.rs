@@ -1,4 +1,6 @@
-//! A load on one side: made, waited for on both brokers, measured from before to after.
+//! The workloads of the `baseline` scenario.
+//!
+//! A measurement starts before the first record is produced and ends when both brokers have every record.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,29 +17,32 @@ use crate::wire::{Client, Leader};
 
 const RECORD_BYTES: u32 = 2_000;
 const PACED_BYTES: u32 = 1_600;
-/// Of our own client's connections; the JVM's are new in every load.
+/// Number of unmeasured records that warm up the end-to-end client's connections. The Java producer has no equivalent,
+/// because it starts a new JVM for every workload.
 const PACED_WARM_UP: u32 = 20;
 
-/// What is done to a cluster.
+/// A workload that is run against a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Load {
-    /// kafka-producer-perf-test at full speed.
+    /// Runs `kafka-producer-perf-test` without a rate limit.
     Produce {
-        /// `1` or `all`.
+        /// The producer's `acks` config: `1` or `all`.
         acks: &'static str,
         batch: Batch,
     },
-    /// Records sent alone, from producer to consumer.
+    /// Sends records one at a time and measures the latency from producer to consumer.
     EndToEnd { acks: i16, read_at: ReadAt },
 }
 
-/// The producer's `batch.size`. With five requests in flight it bounds what one partition takes per round trip: 80 KiB
-/// or 1.25 MiB. That matters where an answer waits for the bucket.
+/// The producer's `batch.size`.
+///
+/// With five requests in flight, it limits one partition to 80 KiB or 1.25 MiB per round trip. That limit matters when
+/// the produce response waits for the object store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Batch {
-    /// Kafka's default, 16 KiB.
+    /// Kafka's default of 16 KiB.
     Default,
-    /// 256 KiB.
+    /// A batch size of 256 KiB.
     Large,
 }
 
@@ -50,8 +55,8 @@ impl Batch {
     }
 }
 
-/// The loads of KIP-1176's test, whose consumer reads at the follower and which has acks=1, and the same with a consumer at the leader and
-/// with acks=all.
+/// The workloads of the KIP-1176 performance test, which uses `acks=1` and a consumer that fetches from the follower,
+/// plus variants with `acks=all` and with a consumer that fetches from the leader.
 pub(crate) const LOADS: [Load; 7] = [
     Load::Produce { acks: "1", batch: Batch::Default },
     Load::Produce { acks: "all", batch: Batch::Default },
@@ -62,19 +67,19 @@ pub(crate) const LOADS: [Load; 7] = [
     Load::EndToEnd { acks: -1, read_at: ReadAt::Leader },
 ];
 
-/// How much of it.
+/// The number and pacing of the records that a workload sends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Amount {
-    /// Of `Load::Produce`.
+    /// Number of records in a [`Workload::Produce`] run.
     pub(crate) records: u32,
-    /// Of `Load::EndToEnd`.
+    /// Number of records in a [`Workload::EndToEnd`] run.
     pub(crate) paced_records: u32,
-    /// From one of these to the next.
+    /// Interval between the records of a [`Workload::EndToEnd`] run.
     pub(crate) paced_every: Duration,
 }
 
 impl Load {
-    /// In results and names of topics.
+    /// Returns the identifier that is used in saved results and topic names.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Produce { acks: "1", .. } => "produce-acks-1",
@@ -87,7 +92,7 @@ impl Load {
         }
     }
 
-    /// Over its table.
+    /// Returns the heading of the workload's result table.
     pub(crate) fn title(self, amount: Amount) -> String {
         let (records, paced_records) = (amount.records, amount.paced_records);
         match self {
@@ -104,18 +109,18 @@ impl Load {
     }
 }
 
-/// Where a load goes.
+/// The cluster, system and round that a workload runs in.
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) side: Side,
-    /// 0 is the warm-up.
+    /// The round number. Round 0 is the warm-up.
     pub(crate) round: u32,
-    /// Of the producer's tool.
+    /// The directory of the Kafka jars, which contain `kafka-producer-perf-test`.
     pub(crate) libs: &'a Path,
 }
 
-/// Makes the load on a topic of its own.
+/// Creates a new topic, runs the workload on it and returns the resulting sample.
 pub(crate) fn measure(target: Target<'_>, load: Load, amount: Amount, meter: Meter) -> Result<Sample, Failure> {
     let Target { cluster, side, round, .. } = target;
     let topic = format!("{}-{}-{round}", load.name(), side.name());
@@ -156,7 +161,7 @@ pub(crate) fn measure(target: Target<'_>, load: Load, amount: Amount, meter: Met
     })
 }
 
-/// What a load gave.
+/// The client-side results of a workload.
 struct Made {
     all_records: u32,
     record_bytes: u32,

@@ -1,4 +1,4 @@
-//! Where and of what a run was made: commit, machine, time, command.
+//! Describes the environment of a run: the commit, the machine, the time and the command line.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,30 +6,30 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-/// Folder of this crate's sources.
+/// Returns the root directory of this crate.
 fn crate_folder() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Where lines of runs are kept, and their page.
+/// Returns the directory of the saved results and their report.
 pub(crate) fn results() -> PathBuf {
     crate_folder().join("results")
 }
 
-/// Options that say where things lie: that differs from machine to machine.
+/// Options that are specific to one machine and are therefore omitted from the saved command line.
 const PLACES: [&str; 4] = ["--sakia", "--libs", "--data", "--port-base"];
 
-/// Root of the repository.
+/// Returns the root directory of the repository.
 pub(crate) fn repository() -> PathBuf {
-    crate_folder().parent().map(Path::to_path_buf).expect("the crate lies in the repository")
+    crate_folder().parent().map(Path::to_path_buf).expect("the crate is inside the repository")
 }
 
-/// Where builds lie, and jars.
+/// Returns Cargo's target directory, which also holds the Kafka jars.
 pub(crate) fn target() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| repository().join("target"), PathBuf::from)
 }
 
-/// `{cores, processor, memory_gib, kernel}`.
+/// Describes the machine as a JSON object with the keys `cores`, `processor`, `memory_gib` and `kernel`.
 pub(crate) fn describe() -> Value {
     let cores = std::thread::available_parallelism().map(usize::from).unwrap_or(0);
     let memory_kib: f64 =
@@ -42,25 +42,25 @@ pub(crate) fn describe() -> Value {
     })
 }
 
-/// Load of the last minute: what else ran here.
+/// Returns the one-minute load average, which shows whether other work ran on the machine.
 pub(crate) fn load() -> f64 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').next().and_then(|first| first.parse().ok()).unwrap_or(f64::NAN)
 }
 
-/// The commit, with `+` behind it if files differ from it, other than results.
+/// Returns the abbreviated commit hash, followed by `+` if tracked files other than the results are modified.
 pub(crate) fn commit() -> String {
     let commit = printed("git", &["rev-parse", "--short=12", "HEAD"]);
     let changed = printed("git", &["status", "--porcelain", "--untracked-files=no", "--", ":/", ":!results"]);
     if changed.is_empty() { commit } else { format!("{commit}+") }
 }
 
-/// Date and time in UTC, as `2026-01-31T12-00-00`: fit for a file's name.
+/// Returns the current UTC time in the form `2026-01-31T12-00-00`, which is safe to use in file names.
 pub(crate) fn stamp() -> String {
     printed("date", &["-u", "+%Y-%m-%dT%H-%M-%S"])
 }
 
-/// What repeats this run.
+/// Returns the command that reproduces this run.
 pub(crate) fn command() -> String {
     command_of(std::env::args().skip(1))
 }
@@ -78,7 +78,8 @@ fn command_of(mut words: impl Iterator<Item = String>) -> String {
     command
 }
 
-/// The first digits of a file's checksum: which binary was measured, whatever is checked out by now.
+/// Returns the first 16 hex digits of a file's SHA-256. They identify the measured binary, which may have been built
+/// from another commit than the one that is checked out.
 pub(crate) fn sha256(file: &Path) -> String {
     let printed = printed("sha256sum", &[&file.display().to_string()]);
     printed.get(..16).unwrap_or_default().to_owned()
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_no_part_of_a_command() {
+    fn saved_command_omits_machine_specific_options() {
         let words = "e2e --sakia /a/sakia --seconds 600 --data=/b --rate=30".split(' ').map(str::to_owned);
         assert_eq!(command_of(words), "cargo xtask perf e2e --seconds 600 --rate=30");
     }

@@ -1,12 +1,13 @@
-//! `sakia-perf`: the whole broker under load, beside Apache Kafka, in one run on one machine.
+//! `sakia-perf` benchmarks whole Sakia clusters on one machine and compares them with Apache Kafka.
 //!
-//! Reading order: `baseline` (what is run in which order), `side` (the three things compared), `cluster` (their
-//! processes), `through_bucket` (latency under steady load), `month` (dollars), `behind` (a follower that was away), `tier` (old records out
-//! of the slow store), then how load is made (`producer_perf`, and `end_to_end` of `sakia-bench`) and what is measured (`usage`), and where it
-//! goes (`results`, `table`, `figures`, `page`).
+//! - Each subcommand has a scenario module: `baseline`, `e2e`, `cost`, `catch_up` and `tier`.
+//! - `cluster` and `process` start and stop the brokers, and `system` lists the configurations that are compared.
+//! - `workload`, `producer_perf` and the clients of `sakia-bench` generate load.
+//! - `usage`, `metrics` and `steal` collect CPU time, broker metrics and CPU steal time.
+//! - `results` saves the results, and `table`, `measurement` and `report` format them.
 //!
-//! Always: figures are compared within one run only; everything listens on loopback; every process that was started is
-//! ended by its own pid; every wait has a bound.
+//! Results are only compared within one run. All processes listen on loopback and are stopped by process ID, and every
+//! wait has a timeout.
 
 mod baseline;
 mod behind;
@@ -34,7 +35,7 @@ use clap::{Parser, Subcommand};
 use sakia_bench::{end_to_end, failure, wire};
 
 #[derive(Parser)]
-#[command(name = "sakia-perf", version, about = "The whole broker under load")]
+#[command(name = "sakia-perf", version, about = "Benchmark whole Sakia clusters and compare them with Apache Kafka")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -42,19 +43,19 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Sakia with the object path, without it, and Apache Kafka, in turns; one table of ratios
+    /// Compare the throughput, latency and CPU use of Sakia's replication modes with Apache Kafka
     Baseline(baseline::BaselineArguments),
-    /// What the way through the bucket adds to the bucket's own latency, under steady load
+    /// Measure the latency that the remote WAL adds to the object store's own latency, under steady load
     E2e(through_bucket::Arguments),
-    /// Dollars per broker and month at a steady load, with and without compression in the bucket
+    /// Estimate the monthly cost per broker under steady load, with and without WAL compression
     Cost(month::Arguments),
-    /// How fast a follower that was away gets what it lacks
+    /// Measure how fast a restarted follower catches up
     Behind(behind::Arguments),
-    /// How fast old records are read out of the slow store, and what that does to those who read new ones
+    /// Measure tiered storage read throughput and its effect on the latency of tailing consumers
     Tier(tier::Arguments),
-    /// What it costs brokers to tell apart who reads the slow store
+    /// Measure the CPU overhead of tiered storage cost attribution (KIP-1267)
     Attribution(tier::Arguments),
-    /// Prints the lines in perf/results as tables, into the README.md beside them; every run does so that keeps a line
+    /// Regenerate perf/results/README.md from the saved results (every run that saves results also does this)
     Table,
 }
 

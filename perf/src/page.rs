@@ -1,6 +1,5 @@
-//! `perf/results/README.md`: the newest run of every scenario as a table, beside the command that repeats it.
-//!
-//! Path: lines beside the page → samples and figures, judged as the run did → here. Pure, but for [`write`].
+//! Generates `perf/results/README.md` from the saved results: a table for the latest run of each scenario, with the
+//! command that reproduces it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,17 +17,18 @@ use crate::table;
 const NAME: &str = "README.md";
 const HEAD: &str = "# Results
 
-The newest run of each scenario, and the newest beside Apache Kafka, from the lines beside this page; `cargo xtask perf table` prints it
-again. Only ratios within a run carry over to another machine.
+This page shows the latest run of each scenario and the latest comparison with Apache Kafka. `cargo xtask perf table`
+generates it from the `.jsonl` files in this directory. Absolute numbers depend on the machine, so compare only within a
+run. Read [the limitations](../README.md#limitations) before you quote a ratio to Apache Kafka.
 ";
 
-/// Writes the page of a folder of lines.
+/// Regenerates the report in `dir` from the result files there.
 pub(crate) fn write(folder: &Path) -> Result<(), Failure> {
     let path = folder.join(NAME);
     fs::write(&path, of(&lines(folder)?)).map_err(|error| Failure::of(path.display(), error))
 }
 
-/// All that is kept.
+/// Parses every line of every `.jsonl` file in `dir`.
 fn lines(folder: &Path) -> Result<Vec<Value>, Failure> {
     let failed = |error: std::io::Error| Failure::of(folder.display(), error);
     let mut lines = Vec::new();
@@ -61,22 +61,23 @@ fn of(lines: &[Value]) -> String {
     page
 }
 
-/// Whether a run left the disk out, and its load. The newest of each kind is shown.
+/// Returns whether a run used `--in-memory`, and its produce rate. The report shows the latest run for each
+/// combination.
 fn kind(run: &[&Value]) -> (bool, Option<u64>) {
     (run[0]["command"].as_str().is_some_and(|command| command.contains("--in-memory")), run[0]["rate_mb"].as_u64())
 }
 
-/// Whether Apache Kafka took part in a run.
+/// Returns whether a run includes results for Apache Kafka.
 fn is_compared(run: &[&Value]) -> bool {
-    run.iter().any(|line| line["side"] == Side::Kafka.name())
+    run.iter().any(|line| line["system"] == Side::Kafka.name())
 }
 
-/// One run of a scenario: all lines of it.
+/// Renders one run of a scenario from all of its result lines.
 fn section(scenario: &str, lines: &[&Value]) -> String {
     let line = lines[0];
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let load = LOADS.into_iter().find(|load| load.name() == scenario);
-    // The first lines do not say how they were made.
+    // Older results do not record their command, so it is derived from the scenario.
     let program = if load.is_some() { "baseline" } else { scenario };
     let command = line["command"].as_str().map_or_else(|| format!("cargo xtask perf {program}"), str::to_owned);
     let table = if let Some(load) = load {
@@ -86,10 +87,10 @@ fn section(scenario: &str, lines: &[&Value]) -> String {
         let table = table::of(&title.unwrap_or_default(), &samples);
         format!("```{table}```\n\n{}", judged.unwrap_or_default())
     } else {
-        let months = line["months"].as_array().map(|months| months_table(months) + "\n");
-        let judged = line["figures"].as_object().filter(|judged| !judged.is_empty()).map(figures::to_page);
-        let classic = line["without_bucket_ms"]["p50"].as_f64();
-        let classic = classic.map(|p50| format!("\nWithout the bucket, beside the same load: p50 {p50:.2} ms.\n"));
+        let months = line["monthly_costs"].as_array().map(|months| months_table(months) + "\n");
+        let judged = line["measurements"].as_object().filter(|judged| !judged.is_empty()).map(figures::to_page);
+        let classic = line["direct_replication_ms"]["p50"].as_f64();
+        let classic = classic.map(|p50| format!("\nDirect replication under the same load: p50 {p50:.2} ms.\n"));
         months.into_iter().chain(judged).chain(classic).collect()
     };
     format!(
@@ -102,16 +103,16 @@ fn section(scenario: &str, lines: &[&Value]) -> String {
     )
 }
 
-/// Dollars per broker and month.
+/// Renders the monthly cost per broker for each codec.
 fn months_table(months: &[Value]) -> String {
     let row = |month: &Value| {
         let dollars = |name: &str| month["dollars_per_month"][name].as_f64().unwrap_or_default();
-        let objects = month["objects_second"].as_f64().unwrap_or_default();
+        let objects = month["objects_per_second"].as_f64().unwrap_or_default();
         let codec = month["compression"].as_str().unwrap_or_default();
         let [machine, bucket, total] = ["machine", "bucket", "total"].map(dollars);
         format!("| {codec} | ${machine:.0} | ${bucket:.0} | ${total:.0} | {objects:.0} |\n")
     };
-    let head = "| compression in the bucket | machine | bucket | total per broker and month | objects a second |\n";
+    let head = "| WAL compression | machine | bucket | total per broker and month | objects per second |\n";
     format!("{head}| --- | --- | --- | --- | --- |\n{}", months.iter().map(row).collect::<String>())
 }
 
@@ -123,11 +124,11 @@ mod tests {
     use crate::machine;
 
     #[test]
-    fn the_newest_run_of_a_scenario_is_shown_with_its_command() {
+    fn report_shows_latest_run_with_its_command() {
         let line = |run: &str, value: f64| {
             json!({
                 "run": run, "scenario": "e2e", "command": format!("cargo xtask perf e2e --seconds {value}"),
-                "figures": { "a": { "measured": value, "target": 5.0, "unit": "ms" } },
+                "measurements": { "a": { "measured": value, "target": 5.0, "unit": "ms" } },
             })
         };
         let page = of(&[line("2026-01-02", 7.0), line("2026-01-03", 4.0), line("2026-01-01", 9.0)]);
@@ -137,9 +138,9 @@ mod tests {
     }
 
     #[test]
-    fn the_page_is_that_of_the_lines_beside_it() {
+    fn committed_report_matches_saved_results() {
         let folder = machine::results();
         let page = fs::read_to_string(folder.join(NAME)).unwrap();
-        assert_eq!(page, of(&lines(&folder).unwrap()), "write it anew: cargo xtask perf table");
+        assert_eq!(page, of(&lines(&folder).unwrap()), "the report is stale; run: cargo xtask perf table");
     }
 }

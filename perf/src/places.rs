@@ -1,4 +1,4 @@
-//! What every run needs to know of this machine: the binary, the jars, where logs lie, which ports, whether results are kept.
+//! Command-line options that all scenarios share: file locations, ports and whether results are saved.
 
 use std::path::PathBuf;
 
@@ -6,25 +6,25 @@ use clap::Args;
 
 use crate::machine;
 
-/// See the module.
+/// Options that all scenarios share.
 #[derive(Args)]
 pub(crate) struct Places {
-    /// The binary under test [default: target/release/sakia]
+    /// Path of the binary under test [default: target/release/sakia]
     #[arg(long, value_name = "FILE")]
     sakia: Option<PathBuf>,
-    /// Jars of Apache Kafka, fetched by Maven if missing [default: target/kafka-libs]
-    #[arg(long, value_name = "FOLDER")]
+    /// Directory of the Apache Kafka jars, which Maven downloads if they are missing [default: target/kafka-libs]
+    #[arg(long, value_name = "DIR")]
     libs: Option<PathBuf>,
-    /// Logs of all brokers, on the disk to be measured; taken away afterwards [default: below target]
-    #[arg(long, value_name = "FOLDER")]
+    /// Data directory on the disk to measure; deleted after the run [default: a directory under target]
+    #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Logs and bucket lie in memory (/dev/shm, Linux 6.6): shows what is left without the disk, which all processes share here
+    /// Keep all data in /dev/shm, to exclude the disk that all processes share (requires Linux 6.6)
     #[arg(long, conflicts_with = "data")]
     in_memory: bool,
-    /// First port; 3000 above it are used
+    /// First port of the range of 3000 ports that the clusters use
     #[arg(long, default_value_t = 28_000, value_parser = clap::value_parser!(u16).range(1024..=60_000))]
     pub(crate) port_base: u16,
-    /// Keeps no lines in perf/results
+    /// Do not save the results in perf/results
     #[arg(long)]
     forget: bool,
 }
@@ -42,13 +42,13 @@ impl Places {
         if self.in_memory { in_memory("perf") } else { or(self.data.as_ref(), &format!("perf-{}", std::process::id())) }
     }
 
-    /// Where lines of results are kept, if they are.
+    /// Returns the directory in which to save results, or `None` with `--no-save`.
     pub(crate) fn results(&self) -> Option<PathBuf> {
         (!self.forget).then(machine::results)
     }
 }
 
-/// A folder that is taken away when dropped, if nothing is left in it.
+/// Removes a directory when dropped, provided that it is empty.
 pub(crate) struct Emptied(pub(crate) PathBuf);
 
 impl Drop for Emptied {
@@ -57,7 +57,7 @@ impl Drop for Emptied {
     }
 }
 
-/// A folder of this run that no disk has.
+/// Returns a path in `/dev/shm` that is unique to this process.
 pub(crate) fn in_memory(name: &str) -> PathBuf {
     PathBuf::from(format!("/dev/shm/sakia-{name}-{}", std::process::id()))
 }

@@ -1,7 +1,7 @@
-//! A process of our own: started with its output in a file, ended by its pid.
+//! Child processes whose output is redirected to a file.
 //!
-//! Always: it does not outlive us. Dropping ends it; if we are killed, the system ends it (`setpriv --pdeathsig`, where
-//! that program exists).
+//! A child never outlives this program: dropping a [`Process`] stops it. If this program is killed, the kernel signals
+//! the child, provided that `setpriv` is installed to request that with `--pdeathsig`.
 
 use std::fs::File;
 use std::io;
@@ -13,19 +13,19 @@ use std::time::{Duration, Instant};
 use crate::failure::Failure;
 
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Bytes of its output shown when it failed.
+/// Number of bytes from the end of a process's output that are included in error messages.
 const TAIL_BYTES: usize = 1500;
 
-/// How a process is asked to end.
+/// How a process is stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum EndBy {
-    /// SIGTERM, and SIGKILL if that takes longer: it has children of its own, or data worth keeping.
+    /// Sends SIGTERM, then SIGKILL after a timeout. This suits a process that has children of its own or data to keep.
     Asking,
-    /// SIGKILL: nothing of it is needed again.
+    /// Sends SIGKILL immediately.
     Killing,
 }
 
-/// See the module.
+/// A child process that is stopped when this value is dropped.
 pub(crate) struct Process {
     name: String,
     child: Child,
@@ -36,11 +36,11 @@ pub(crate) struct Process {
 const ASKED_TO_END_WITHIN: Duration = Duration::from_secs(15);
 
 impl Process {
-    /// Starts `words[0]` with the rest as its arguments.
+    /// Starts `argv[0]` with the remaining elements as its arguments, and redirects its output to the file `output`.
     pub(crate) fn start(name: &str, words: &[String], output: &Path, end_by: EndBy) -> Result<Self, Failure> {
-        let failed = |error: io::Error| Failure::of(format!("cannot start {name}"), error);
+        let failed = |error: io::Error| Failure::of(format!("failed to start {name}"), error);
         let file = File::create(output).map_err(failed)?;
-        let (program, arguments) = words.split_first().expect("a command has a program");
+        let (program, arguments) = words.split_first().expect("the command is not empty");
         let mut command = bound_to_us(program, end_by);
         command.args(arguments).stdin(Stdio::null()).stdout(file.try_clone().map_err(failed)?).stderr(file);
         let child = command.spawn().map_err(failed)?;
@@ -51,12 +51,15 @@ impl Process {
         self.child.id()
     }
 
-    /// What it has printed so far.
+    /// Returns everything that the process has printed so far.
     pub(crate) fn printed(&self) -> String {
         std::fs::read(&self.output).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
-    /// Waits until `seen` gives something for what it printed; fails if it ends before, or at the limit.
+    /// Polls the output until `parse` returns a value.
+    ///
+    /// # Errors
+    /// Fails if the process exits or `timeout` expires first.
     pub(crate) fn wait_for<T>(&mut self, limit: Duration, seen: impl Fn(&str) -> Option<T>) -> Result<T, Failure> {
         let deadline = Instant::now() + limit;
         loop {
@@ -65,17 +68,17 @@ impl Process {
             }
             self.must_run()?;
             if Instant::now() > deadline {
-                return Err(self.told("is not ready in time"));
+                return Err(self.told("did not become ready in time"));
             }
             thread::sleep(LOOK_EVERY);
         }
     }
 
-    /// Fails if it has ended.
+    /// Returns an error if the process has exited.
     pub(crate) fn must_run(&mut self) -> Result<(), Failure> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
-            Ok(Some(status)) => Err(self.told(&format!("ended ({status})"))),
+            Ok(Some(status)) => Err(self.told(&format!("exited ({status})"))),
             Err(error) => Err(Failure::of(&self.name, error)),
         }
     }
@@ -100,13 +103,14 @@ impl Drop for Process {
                 thread::sleep(LOOK_EVERY);
             }
         }
-        // An error means that it has just ended by itself.
+        // An error here means that the process has just exited by itself.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// A command whose process gets a signal when we die. `setpriv` replaces itself, so the pid stays.
+/// Builds a command whose process receives a signal when this program dies. `setpriv` executes the program in place, so
+/// the process ID stays the same.
 fn bound_to_us(program: &str, end_by: EndBy) -> Command {
     if !Path::new("/usr/bin/setpriv").exists() {
         return Command::new(program);
@@ -122,18 +126,18 @@ fn bound_to_us(program: &str, end_by: EndBy) -> Command {
 
 const CHRT: &str = "/usr/bin/chrt";
 
-/// The words before a command by which it gets the processor time that brokers leave: elsewhere it has a machine of its own. None where the
-/// system lacks the program.
+/// Returns the command prefix that runs a program at idle scheduling priority, or an empty prefix if `chrt` is not
+/// installed. It is used for programs that would run on a separate machine in production.
 pub(crate) fn yielding() -> &'static [&'static str] {
     if Path::new(CHRT).exists() { &[CHRT, "--idle", "0"] } else { &[] }
 }
 
-/// The same for a process that runs already.
+/// Gives all threads of a running process idle scheduling priority.
 pub(crate) fn let_process_yield(pid: u32) {
     let_yield(&["--all-tasks"], &pid.to_string());
 }
 
-/// The same for the thread that calls it.
+/// Gives the calling thread idle scheduling priority.
 pub(crate) fn let_thread_yield() {
     if let Ok(link) = std::fs::read_link("/proc/thread-self")
         && let Some(id) = link.file_name().and_then(|name| name.to_str())
@@ -143,23 +147,27 @@ pub(crate) fn let_thread_yield() {
 }
 
 fn let_yield(options: &[&str], id: &str) {
-    // Without the program figures are noisier, and true all the same.
+    // Errors are ignored: without `chrt` the results are noisier but still valid.
     let _ = Command::new(CHRT).args(options).args(["--idle", "--pid", "0", id]).status();
 }
 
-/// Waits until the disks have everything that was written so far, their own caches included.
+/// Flushes all written data to the disks, including their write caches.
 pub(crate) fn sync() -> Result<(), Failure> {
     output_of(&["sync".to_owned()], Duration::from_mins(10)).map(drop)
 }
 
-/// Runs a program to its end and gives its standard output.
+/// Runs a program to completion and returns its standard output.
+///
+/// # Errors
+/// Fails if the program cannot be started, exits with an error, or is still running after `timeout`, in which case it
+/// is killed.
 pub(crate) fn output_of(words: &[String], limit: Duration) -> Result<String, Failure> {
-    let (program, arguments) = words.split_first().expect("a command has a program");
+    let (program, arguments) = words.split_first().expect("the command is not empty");
     let failed = |error: io::Error| Failure::of(program, error);
     let mut command = bound_to_us(program, EndBy::Killing);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit());
     let mut child = command.spawn().map_err(failed)?;
-    let mut stdout = child.stdout.take().expect("it is piped");
+    let mut stdout = child.stdout.take().expect("stdout is piped");
     let reader = thread::spawn(move || io::read_to_string(&mut stdout));
     let deadline = Instant::now() + limit;
     let status = loop {
@@ -169,12 +177,12 @@ pub(crate) fn output_of(words: &[String], limit: Duration) -> Result<String, Fai
         if Instant::now() > deadline {
             let _ = child.kill();
             let _ = child.wait();
-            return Err(Failure::new(format!("{program} did not end within {} s", limit.as_secs())));
+            return Err(Failure::new(format!("{program} did not exit within {} s", limit.as_secs())));
         }
         thread::sleep(LOOK_EVERY);
     };
     let text = reader.join().map_err(|_| Failure::new("a reader thread panicked"))?.map_err(failed)?;
-    if status.success() { Ok(text) } else { Err(Failure::new(format!("{program} ended ({status}): {text}"))) }
+    if status.success() { Ok(text) } else { Err(Failure::new(format!("{program} failed ({status}): {text}"))) }
 }
 
 #[cfg(test)]
@@ -186,14 +194,14 @@ mod tests {
     }
 
     #[test]
-    fn output_is_given_and_an_endless_program_is_ended() {
+    fn output_of_returns_stdout_and_reports_timeouts_and_failures() {
         assert_eq!(output_of(&words("echo a b"), Duration::from_secs(10)).unwrap(), "a b\n");
         assert!(output_of(&words("sleep 1000"), Duration::from_millis(100)).is_err());
         assert!(output_of(&words("false"), Duration::from_secs(10)).is_err());
     }
 
     #[test]
-    fn a_dropped_process_is_gone() {
+    fn dropping_a_process_stops_it() {
         let output = std::env::temp_dir().join(format!("sakia-perf-{}", std::process::id()));
         for end_by in [EndBy::Asking, EndBy::Killing] {
             let mut process = Process::start("sleep", &words("sleep 1000"), &output, end_by).unwrap();

@@ -1,4 +1,5 @@
-//! Load by kafka-producer-perf-test of Apache Kafka 4.3.1, unchanged, the same for every side.
+//! Generates load with the unmodified `kafka-producer-perf-test` of Apache Kafka 4.3.1, so that every system is
+//! measured with the same client.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -7,38 +8,39 @@ use std::time::Duration;
 use crate::failure::Failure;
 use crate::process::{output_of, yielding};
 
-/// At full speed, or on top of the time that its rate takes.
+/// Time limit of an unthrottled run. A throttled run gets this much on top of its expected duration.
 const ENDS_WITHIN: Duration = Duration::from_secs(180);
 
-/// Properties of the producer in KIP-1176's test; `acks` and `batch.size` stand beside them.
+/// The producer configs of the KIP-1176 performance test, except for `acks` and `batch.size`, which vary by workload.
 const PROPERTIES: [&str; 4] = ["linger.ms=20", "retries=2", "delivery.timeout.ms=300000", "request.timeout.ms=30000"];
 
-/// One call.
+/// The parameters of one run of the tool.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load<'a> {
     pub(crate) libs: &'a Path,
     pub(crate) bootstrap: SocketAddr,
     pub(crate) topic: &'a str,
     pub(crate) records: u32,
-    /// Records per second; as fast as it can if `None`.
+    /// The rate limit in records per second, or `None` for no limit.
     pub(crate) per_second: Option<u32>,
     pub(crate) record: Record<'a>,
-    /// `1` or `all`.
+    /// The producer's `acks` config: `1` or `all`.
     pub(crate) acks: &'static str,
-    /// `batch.size`.
+    /// The producer's `batch.size` config.
     pub(crate) batch_bytes: u32,
 }
 
-/// What a record holds.
+/// The source of the record values.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Record<'a> {
-    /// So many random letters.
+    /// Each value consists of this many random letters.
     Letters(u32),
-    /// One of the lines of a file.
+    /// Each value is a line of this file.
     Line(&'a Path),
 }
 
-/// What the tool reports. Latencies run from send to acknowledgement and include the wait in the producer's queue.
+/// The tool's final summary. Latencies are measured from send to acknowledgement and include the time in the producer's
+/// buffer.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Report {
     pub(crate) records_per_second: f64,
@@ -47,9 +49,10 @@ pub(crate) struct Report {
     pub(crate) max_ms: f64,
 }
 
-/// Runs the tool to its end.
+/// Runs the tool to completion and parses its summary.
 pub(crate) fn run(load: Load<'_>) -> Result<Report, Failure> {
-    // What is measured beside a load that keeps a rate is how long things take.
+    // A throttled producer is background load, so it runs at idle priority to avoid distorting the latencies that are
+    // measured at the same time.
     let background = if load.per_second.is_some() { yielding() } else { &[] };
     let mut words: Vec<String> =
         background.iter().chain(&["java", "-Xmx512m", "-cp"]).map(|&word| word.to_owned()).collect();
@@ -68,9 +71,12 @@ pub(crate) fn run(load: Load<'_>) -> Result<Report, Failure> {
     words.extend(PROPERTIES.map(str::to_owned));
     let paced = load.per_second.map_or(0, |per_second| u64::from(load.records / per_second.max(1)));
     let text = output_of(&words, ENDS_WITHIN + Duration::from_secs(paced))?;
-    parse(&text, load.records).ok_or_else(|| Failure::new(format!("kafka-producer-perf-test printed: {text}")))
+    parse(&text, load.records)
+        .ok_or_else(|| Failure::new(format!("unexpected kafka-producer-perf-test output: {text}")))
 }
 
+/// Parses the summary line, and returns `None` unless it reports exactly `records` records. The line has this form:
+///
 /// `N records sent, R records/sec (…), … ms avg latency, M ms max latency, A ms 50th, B ms 95th, C ms 99th, …`
 fn parse(text: &str, records: u32) -> Option<Report> {
     let last = text.lines().rev().find(|line| line.contains("ms 99th"))?;
@@ -93,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_line_is_read() {
+    fn parses_final_summary_line() {
         let text = "24001 records sent, 4800.2 records/sec (9.15 MB/sec), 12.0 ms avg latency, 300.0 ms max latency.\n\
                     100000 records sent, 51229.508197 records/sec (97.71 MB/sec), 212.35 ms avg latency, 421.00 ms max \
                     latency, 220 ms 50th, 380 ms 95th, 410 ms 99th, 419 ms 99.9th.\n";

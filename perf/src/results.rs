@@ -1,4 +1,4 @@
-//! Figures of one load on one side, and the lines that keep them and others.
+//! Result types and their storage as JSON lines in `perf/results`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -15,7 +15,7 @@ use crate::side::Side;
 use crate::usage::Usage;
 use crate::{machine, page};
 
-/// Milliseconds at which half, and 99 of 100, of the requests were answered, and the slowest.
+/// The median, 99th percentile and maximum of a set of latencies, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Quantiles {
     pub(crate) p50_ms: f64,
@@ -24,9 +24,12 @@ pub(crate) struct Quantiles {
 }
 
 impl Quantiles {
-    /// By nearest rank. Panics without a value.
+    /// Computes the quantiles with the nearest-rank method.
+    ///
+    /// # Panics
+    /// Panics if `latencies` is empty.
     pub(crate) fn of(latencies: &[Duration]) -> Self {
-        assert!(!latencies.is_empty(), "quantiles need a value");
+        assert!(!latencies.is_empty(), "cannot compute quantiles without latencies");
         let mut sorted = latencies.to_vec();
         sorted.sort_unstable();
         let at = |per_cent: usize| {
@@ -46,38 +49,38 @@ impl Quantiles {
     }
 }
 
-/// One load on one side in one round.
+/// The result of one workload on one system in one round.
 #[derive(Clone, Debug)]
 pub(crate) struct Sample {
     pub(crate) side: Side,
     pub(crate) round: u32,
     pub(crate) records: u32,
     pub(crate) record_bytes: u32,
-    /// Send to acknowledgement.
+    /// Latency from send to acknowledgement.
     pub(crate) acknowledged: Quantiles,
-    /// Send to arrival at the consumer, where one was there.
+    /// Latency from send to arrival at the consumer. `None` if the workload has no consumer.
     pub(crate) consumed: Option<Quantiles>,
-    /// As the producer's tool reports it; not of a paced load.
+    /// Throughput as reported by `kafka-producer-perf-test`. `None` for end-to-end workloads.
     pub(crate) records_per_second: Option<f64>,
-    /// From the producer's end until every record was on both brokers.
+    /// Time from the end of the workload until both brokers had every record.
     pub(crate) catch_up: Duration,
-    /// Node that led.
+    /// Node ID of the partition leader.
     pub(crate) leader: i32,
-    /// Used by each member from before the load until every record was on both brokers.
+    /// Resource usage of each process from the start of the workload until both brokers had every record.
     pub(crate) usage: BTreeMap<String, Usage>,
-    /// Counted by the brokers meanwhile.
+    /// Increase of the broker metrics over the same period.
     pub(crate) counts: Counts,
-    /// What the store took for 99 of 100 PUTs of the brokers meanwhile; 0 without any.
+    /// The p99 latency of the brokers' remote WAL PUTs over the same period, or 0 if there were none.
     pub(crate) put_p99_ms: f64,
 }
 
 impl Sample {
-    /// Record bytes produced, in MiB.
+    /// Returns the total size of the produced records in MiB.
     pub(crate) fn mib(&self) -> f64 {
         f64::from(self.records) * f64::from(self.record_bytes) / f64::from(1 << 20)
     }
 
-    /// Processor seconds of the leading broker, and of the other.
+    /// Returns the CPU seconds used by the leader and by the follower.
     pub(crate) fn broker_seconds(&self) -> (f64, f64) {
         let leader = format!("broker {}", self.leader);
         let seconds = |leads: bool| {
@@ -88,13 +91,14 @@ impl Sample {
         (seconds(true), seconds(false))
     }
 
-    /// MiB produced per processor second of both brokers.
+    /// Returns the MiB produced per CPU second of both brokers together.
     pub(crate) fn mib_per_cpu_second(&self) -> f64 {
         let (leader, follower) = self.broker_seconds();
         self.mib() / (leader + follower)
     }
 
-    /// Reads a kept line back, but for what brokers counted. `None`: it is none of a load on one side.
+    /// Parses a saved result line, except for its broker metrics. Returns `None` if the line is not a `baseline`
+    /// sample.
     pub(crate) fn from_json(line: &Value) -> Option<Self> {
         let number = |name: &str| u32::try_from(line[name].as_u64()?).ok();
         let usage = |(name, used): (&String, &Value)| {
@@ -103,7 +107,7 @@ impl Sample {
             Some((name.clone(), Usage { user_seconds, system_seconds, resident_mib: of("resident_mib")? }))
         };
         Some(Self {
-            side: Side::ALL.into_iter().find(|side| line["side"] == side.name())?,
+            side: Side::ALL.into_iter().find(|side| line["system"] == side.name())?,
             round: number("round")?,
             records: number("records")?,
             record_bytes: number("record_bytes")?,
@@ -112,13 +116,13 @@ impl Sample {
             records_per_second: line["records_per_second"].as_f64(),
             catch_up: Duration::from_secs_f64(line["catch_up_ms"].as_f64()? / 1000.0),
             leader: i32::try_from(line["leader"].as_i64()?).ok()?,
-            usage: line["members"].as_object()?.iter().filter_map(usage).collect(),
+            usage: line["processes"].as_object()?.iter().filter_map(usage).collect(),
             counts: Counts::new(),
             put_p99_ms: line["store_put_p99_ms"].as_f64().unwrap_or_default(),
         })
     }
 
-    /// What a line keeps.
+    /// Returns the fields that are saved for this sample.
     pub(crate) fn to_json(&self) -> Map<String, Value> {
         let usage = |usage: &Usage| {
             json!({
@@ -130,7 +134,7 @@ impl Sample {
         let members: BTreeMap<&String, Value> = self.usage.iter().map(|(name, used)| (name, usage(used))).collect();
         let mut line = Map::new();
         let mut put = |name: &str, value: Value| line.insert(name.to_owned(), value);
-        put("side", json!(self.side.name()));
+        put("system", json!(self.side.name()));
         put("round", json!(self.round));
         put("records", json!(self.records));
         put("record_bytes", json!(self.record_bytes));
@@ -140,14 +144,14 @@ impl Sample {
         put("mib_per_broker_cpu_second", json!(round(self.mib_per_cpu_second())));
         put("catch_up_ms", json!(round(self.catch_up.as_secs_f64() * 1000.0)));
         put("leader", json!(self.leader));
-        put("members", json!(members));
-        put("counts", json!(self.counts));
+        put("processes", json!(members));
+        put("metrics", json!(self.counts));
         put("store_put_p99_ms", json!(round(self.put_p99_ms)));
         line
     }
 }
 
-/// What every line of a run says: when, of what and where it was made, and how it is made again.
+/// Returns the fields that all result lines of a run share: the time, commit, command and machine.
 pub(crate) fn facts() -> Map<String, Value> {
     let facts = [
         ("run", json!(machine::stamp())),
@@ -158,20 +162,21 @@ pub(crate) fn facts() -> Map<String, Value> {
     facts.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// Keeps what a run of one line found out, if lines are kept, and writes the page anew.
+/// Saves the result of a scenario that produces a single line, and regenerates the report. Does nothing with
+/// `--no-save`.
 pub(crate) fn keep(places: &Places, scenario: &str, found: Value) -> Result<(), Failure> {
     let Some(folder) = places.results() else { return Ok(()) };
-    let Value::Object(found) = found else { unreachable!("what a run found has names") };
+    let Value::Object(found) = found else { unreachable!("a scenario result is a JSON object") };
     write(&folder, scenario, facts(), found)?;
     page::write(&folder)
 }
 
-/// Appends one line: what the run has in common, then the sample.
+/// Appends a line that consists of the run's shared fields and the sample.
 pub(crate) fn append(folder: &Path, scenario: &str, run: &Map<String, Value>, sample: &Sample) -> Result<(), Failure> {
     write(folder, scenario, run.clone(), sample.to_json())
 }
 
-/// A file for each day and scenario.
+/// Appends a line to the file for this day and scenario.
 fn write(
     folder: &Path,
     scenario: &str,
@@ -189,7 +194,7 @@ fn write(
     writeln!(file, "{}", Value::Object(line)).map_err(failed)
 }
 
-/// To three digits behind the point: more would be noise.
+/// Rounds to three decimal places, because further digits are noise.
 fn round(value: f64) -> f64 {
     (value * 1000.0).round() / 1000.0
 }
@@ -199,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_by_nearest_rank() {
+    fn quantiles_use_nearest_rank() {
         let latencies: Vec<Duration> = (1..=200).rev().map(Duration::from_millis).collect();
         assert_eq!(Quantiles::of(&latencies), Quantiles { p50_ms: 100.0, p99_ms: 198.0, max_ms: 200.0 });
         let one = Quantiles::of(&latencies[..1]);

@@ -1,42 +1,42 @@
-//! What is compared.
+//! The systems that the `baseline` scenario compares.
 
-/// Who carries the load.
+/// A system under test: Sakia in one of its replication modes, or Apache Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum)]
 pub(crate) enum Side {
-    /// Sakia, followers replicate through the bucket.
+    /// Sakia with followers that replicate through the remote WAL
     Objects,
-    /// Sakia, and acks=all is answered by the bucket alone.
+    /// Sakia with remote.wal.ack=object, where the object store acknowledges acks=all writes
     Confirmed,
-    /// Sakia, followers get record bytes from the leader, as in Kafka.
+    /// Sakia with followers that fetch records directly from the leader, as in Kafka
     Bytes,
-    /// Apache Kafka.
+    /// Apache Kafka 4.3.1
     Kafka,
 }
 
 impl Side {
     pub(crate) const ALL: [Self; 4] = [Self::Objects, Self::Confirmed, Self::Bytes, Self::Kafka];
 
-    /// In results and names of topics.
+    /// Returns the identifier that is used in saved results and topic names.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::Objects => "sakia-objects",
-            Self::Confirmed => "sakia-confirmed",
-            Self::Bytes => "sakia-bytes",
+            Self::Objects => "sakia-remote-wal",
+            Self::Confirmed => "sakia-object-ack",
+            Self::Bytes => "sakia-direct",
             Self::Kafka => "kafka",
         }
     }
 
-    /// In tables.
+    /// Returns the row label in result tables.
     pub(crate) fn title(self) -> &'static str {
         match self {
-            Self::Objects => "Sakia, object path",
-            Self::Confirmed => "Sakia, bucket acks",
-            Self::Bytes => "Sakia, record bytes",
+            Self::Objects => "Sakia, remote WAL",
+            Self::Confirmed => "Sakia, object ack",
+            Self::Bytes => "Sakia, direct",
             Self::Kafka => "Apache Kafka 4.3.1",
         }
     }
 
-    /// Settings of its topics.
+    /// Returns the topic configs that select the replication mode.
     pub(crate) fn topic_configs(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Objects => &[("remote.wal.storage.enable", "true")],

@@ -1,5 +1,7 @@
-//! How much processor time the host of a virtual machine gave to others during a run. A p99 says nothing where that nears one percent:
-//! it may miss its target for it, or meet it because the spread has grown.
+//! Measures CPU steal time, which is the time that the hypervisor gave to other virtual machines during a run.
+//!
+//! A p99 latency is meaningless when steal time approaches 1 %. Steal time can make it miss its target, or make it meet
+//! a relative target by increasing the noise.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -8,10 +10,11 @@ use std::thread;
 use crate::figures::{Figure, Target};
 use crate::process::let_thread_yield;
 
-/// Pauses of the processor between two looks for other work: some microseconds.
+/// Number of spin-loop iterations between two yields to the scheduler. They take a few microseconds.
 const SPINS: usize = 300;
 
-/// Keeps all processors from halting until it is dropped, as `idle=poll` does: one that halts is given back by the host when that gets to it.
+/// Keeps all CPUs from halting until it is dropped, like the kernel option `idle=poll`. A halted virtual CPU resumes
+/// only when the hypervisor schedules it again, which adds latency.
 pub(crate) struct Awake {
     _wanted: Arc<()>,
 }
@@ -33,7 +36,7 @@ impl Awake {
     }
 }
 
-/// Ticks of all processors up to some moment.
+/// A snapshot of the stolen and total clock ticks of all CPUs.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Steal {
     stolen: f64,
@@ -45,7 +48,8 @@ impl Steal {
         Self::parse(&std::fs::read_to_string("/proc/stat").unwrap_or_default())
     }
 
-    /// The first line of /proc/stat: `cpu`, seven kinds of ticks, stolen ones, then those of guests, which were counted before.
+    /// Parses the first line of `/proc/stat`. After the label `cpu`, the eighth counter is steal time. The guest
+    /// counters that follow are skipped, because the earlier counters already include them.
     fn parse(text: &str) -> Self {
         let ticks: Vec<f64> = text.split_whitespace().skip(1).take(8).filter_map(|word| word.parse().ok()).collect();
         Self { stolen: ticks.get(7).copied().unwrap_or(f64::NAN), all: ticks.iter().sum() }
@@ -53,7 +57,7 @@ impl Steal {
 
     pub(crate) fn since(self, earlier: Self) -> Figure {
         let value = (self.stolen - earlier.stolen) / (self.all - earlier.all) * 100.0;
-        Figure { name: "processor time that the host took away", value, unit: "%", target: Target::AtMost(1.0) }
+        Figure { name: "CPU steal time", value, unit: "%", target: Target::AtMost(1.0) }
     }
 }
 
@@ -62,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stolen_ticks_are_a_share_of_all_between_two_looks() {
+    fn steal_is_share_of_ticks_between_snapshots() {
         let [before, after] =
             ["cpu  10 0 5 80 0 0 0 5 9 0\ncpu0 1", "cpu  60 0 15 216 0 0 0 9 30 0\n"].map(Steal::parse);
         assert!((after.since(before).value - 2.0).abs() < 1e-9);

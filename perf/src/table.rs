@@ -1,4 +1,5 @@
-//! The table of a run: medians over rounds, and ratios to Apache Kafka within the run. Pure.
+//! Formats the results of a `baseline` run as medians over all rounds and ratios to Apache Kafka. This module performs
+//! no I/O.
 
 use std::fmt::Write as _;
 
@@ -8,12 +9,12 @@ use crate::results::Sample;
 use crate::side::Side;
 use crate::through_bucket::WINDOW_MS;
 
-/// One load, its samples of all sides and rounds, as lines of text.
+/// Renders the samples of one workload as a text table with one row per system.
 pub(crate) fn of(title: &str, samples: &[Sample]) -> String {
     let paced = samples.iter().any(|sample| sample.consumed.is_some());
     let mut out = format!("\n{title}\n");
     let head = if paced {
-        "                      ack p50    p99 ms   end-to-end p50    p99 ms   store's PUT p99   ratios to Kafka: ack p99, e2e p50, e2e p99"
+        "                      ack p50    p99 ms   end-to-end p50    p99 ms     store PUT p99   ratios to Kafka: ack p99, e2e p50, e2e p99"
     } else {
         "                         MiB/s   p50 ms   p99 ms   CPU s leader  follower   MiB per CPU s   ratios to Kafka: MiB/s, p99, MiB per CPU s"
     };
@@ -28,20 +29,23 @@ pub(crate) fn of(title: &str, samples: &[Sample]) -> String {
     out
 }
 
-/// What records that are sent alone wait for the bucket's word beyond the store's own PUTs. `None`: nothing was confirmed so.
+/// Returns how much the p99 acknowledgement latency with `remote.wal.ack=object` exceeds the object store's p99 PUT
+/// latency.
+///
+/// Returns `None` unless the workload is an end-to-end workload with `acks=all` and has samples for that mode.
 pub(crate) fn into_bucket(load: Load, samples: &[Sample]) -> Option<Figure> {
     let is_confirmed = |sample: &&Sample| sample.side == Side::Confirmed && sample.put_p99_ms > 0.0;
     let above = samples.iter().filter(is_confirmed).map(|sample| sample.acknowledged.p99_ms - sample.put_p99_ms);
     let above: Vec<f64> = above.collect();
     (matches!(load, Load::EndToEnd { acks: -1, .. }) && !above.is_empty()).then(|| Figure {
-        name: "p99 into the bucket above the store's PUT",
+        name: "object ack p99 overhead over store PUT",
         value: median(above),
         unit: "ms",
         target: Target::AtMost(WINDOW_MS + 3.0),
     })
 }
 
-/// Medians of one side.
+/// The medians of one system over all rounds.
 struct Row {
     mib_per_second: f64,
     ack_p50: f64,
@@ -112,7 +116,10 @@ impl Row {
     }
 }
 
-/// The middle value; of an even number the mean of the two in the middle. Panics without a value.
+/// Returns the median. For an even number of values, that is the mean of the two middle values.
+///
+/// # Panics
+/// Panics if `values` is empty.
 pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_unstable_by(f64::total_cmp);
     let half = values.len() / 2;
@@ -156,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_of_medians_and_only_brokers_count() {
+    fn ratios_use_medians_and_count_only_broker_cpu() {
         let samples: Vec<Sample> = [(Side::Kafka, 2.0), (Side::Bytes, 0.5)]
             .into_iter()
             .flat_map(|(side, seconds)| {
@@ -165,15 +172,15 @@ mod tests {
             .collect();
         let text = of("load", &samples);
         let row = |title: &str| text.lines().find(|line| line.starts_with(title)).unwrap().to_owned();
-        assert!(row("Sakia, record bytes").ends_with("  1.00   0.25   4.00"), "{text}");
+        assert!(row("Sakia, direct").ends_with("  1.00   0.25   4.00"), "{text}");
         assert!(row("Apache Kafka").ends_with("  1.00   1.00   1.00"), "{text}");
         assert!(row("Apache Kafka").contains("1.50      0.50"), "{text}");
         let kept = samples.iter().map(|sample| Sample::from_json(&Value::Object(sample.to_json())).unwrap());
-        assert_eq!(of("load", &kept.collect::<Vec<_>>()), text, "lines that are kept give the same");
+        assert_eq!(of("load", &kept.collect::<Vec<_>>()), text, "saved samples render the same table");
     }
 
     #[test]
-    fn only_what_the_bucket_confirmed_is_measured_by_its_puts() {
+    fn ack_overhead_uses_only_object_ack_samples() {
         let samples = [(Side::Confirmed, 3.0), (Side::Confirmed, 2.4), (Side::Objects, 9.0)]
             .map(|(side, seconds)| Sample { put_p99_ms: 12.0, ..sample(side, 1, seconds) });
         let judged = |acks| into_bucket(Load::EndToEnd { acks, read_at: ReadAt::Leader }, &samples);
@@ -182,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn median_of_an_even_number_lies_between() {
+    fn median_of_even_count_is_midpoint() {
         assert!((median(vec![4.0, 1.0, 3.0, 2.0]) - 2.5).abs() < 1e-9);
     }
 }

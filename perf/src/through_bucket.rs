@@ -1,11 +1,14 @@
-//! `e2e`: what the way through the bucket adds to the bucket's own latency, under steady load.
+//! The `e2e` scenario: measures the latency that remote WAL replication adds to the object store's own latency, under
+//! steady load.
 //!
-//! One producer keeps a rate on one partition, with acks=1. Beside it records are sent alone, to a partition with the same leader, and
-//! wait for a consumer at that leader: they have been in the bucket and on the follower by then. What the store took for its PUTs
-//! and GETs meanwhile is subtracted; what remains is ours.
+//! One producer writes to one partition at a fixed rate with `acks=1`. Meanwhile, probe records are sent one at a time
+//! to another partition with the same leader, and a consumer reads them from that leader. A probe becomes visible only
+//! after it has reached the follower through the object store. Subtracting the store's PUT and GET latency from the
+//! end-to-end latency leaves Sakia's overhead.
 //!
-//! Afterwards, beside the same load, such records go to a topic whose follower gets them from the leader. That is what two writes and the
-//! requests between them take on this machine, with no window and no bucket; the target for p50 leaves 1 ms for them.
+//! Afterwards, under the same load, probes are sent to a topic with direct replication. That measures the two log
+//! writes and the requests between them on this machine, without the combiner window and the object store. The p50
+//! target allows 1 ms for them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -28,7 +31,7 @@ use crate::steal::{Awake, Steal};
 use crate::usage::Meter;
 use crate::wire::{Client, Leader};
 
-/// Records and objects go soon, so that a run of any length fits into memory.
+/// Short retention for segments and WAL objects, so that a run of any length fits in memory.
 const SHORT_LIVED: &[&str] = &[
     "--override=log.segment.bytes=67108864",
     "--override=log.retention.bytes=134217728",
@@ -37,52 +40,52 @@ const SHORT_LIVED: &[&str] = &[
 ];
 const PROBE_BYTES: usize = 1_600;
 const PROBES_WARM_UP: usize = 20;
-/// Records that do not go through the bucket are timed for so long.
+/// Duration of the direct replication measurement.
 const WITHOUT_BUCKET_SECONDS: u32 = 15;
-/// The load runs for so long before anything counts.
+/// How long the load runs before the measurement starts.
 const SETTLES: Duration = Duration::from_secs(8);
-/// Topics are created until one has the leader that is wanted.
+/// Maximum number of topics to create while trying to get one with the required leader.
 const TOPICS_MAX: usize = 40;
-/// `remote.wal.log.manager.combiner.task.interval.ms` of `sakia dev`.
+/// The combiner window (`remote.wal.log.manager.combiner.task.interval.ms`) that `sakia dev` uses.
 pub(crate) const WINDOW_MS: f64 = 10.0;
 
 const GET_SECONDS: &str = "kafka_server_remote_wal_get_seconds";
 
-/// Arguments of `e2e`.
+/// Command-line arguments of `e2e`.
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// Seconds that count
+    /// Measurement duration in seconds
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(5..=3600))]
     seconds: u32,
-    /// Load in MB per second; 0: records are sent alone, without any
+    /// Background produce rate in MB per second; 0 disables the background load
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(0..=1000))]
     rate: u32,
-    /// Milliseconds from one of the records sent alone to the next
+    /// Interval between probe records, in milliseconds
     #[arg(long, default_value_t = 23, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     every: u64,
     #[command(flatten)]
     places: Places,
 }
 
-/// What was read off before and after.
+/// The cumulative counters that are read before and after the measurement.
 struct Reading {
     counts: Counts,
     puts: Buckets,
     gets: Buckets,
-    /// Processor seconds of the leader's combiner and store threads.
+    /// CPU seconds used by the leader's combiner and store threads.
     object_threads: f64,
     steal: Steal,
     at: Instant,
 }
 
-/// Runs it and prints the table.
+/// Runs the scenario, prints the results and saves them.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let places = &arguments.places;
     let cluster = Cluster::sakia_apart(places, SHORT_LIVED)?;
     let mut client = cluster.client()?;
     client.create_topic("load", Side::Objects.topic_configs())?;
     let leader = client.leader_of("load")?;
-    // Its records go into the same objects.
+    // The probe topic has the same leader, so its records share WAL objects with the background load.
     let probe = topic_at(&mut client, leader, "probe", Side::Objects.topic_configs())?;
     let stop = &AtomicBool::new(false);
     let (measured, kept) = thread::scope(|scope| {
@@ -91,7 +94,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         let measured = measure(arguments, &cluster, leader, &probe)
             .and_then(|measured| Ok((measured, without_bucket(arguments, &cluster, leader)?)));
         stop.store(true, Ordering::Relaxed);
-        (measured, load.map(|load| load.join().expect("the producer's thread does not panic")))
+        (measured, load.map(|load| load.join().expect("the producer thread panicked")))
     });
     let ((before, latencies, after), classic) = measured?;
     let kept = kept.transpose()?.map(Amount::rate_mb);
@@ -99,22 +102,22 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let rows = rows(consumed, &before, &after);
     let mean_above = mean_above_store(&latencies.consumed, &counts::difference(&before.counts, &after.counts));
     print(arguments, &rows, consumed, kept);
-    println!("on average {mean_above:.2} ms above the store's PUT and GET");
-    println!("without the bucket, end to end p50 {:.2} ms, p99 {:.2} ms", classic.p50_ms, classic.p99_ms);
+    println!("mean overhead over store PUT + GET: {mean_above:.2} ms");
+    println!("direct replication: end-to-end p50 {:.2} ms, p99 {:.2} ms", classic.p50_ms, classic.p99_ms);
     let found = json!({
         "cluster": cluster.remarks,
         "seconds": arguments.seconds,
         "rate_mb": arguments.rate,
-        "kept_mb": kept,
+        "achieved_rate_mb": kept,
         "end_to_end_ms": { "p50": consumed.p50_ms, "p99": consumed.p99_ms },
-        "without_bucket_ms": { "p50": classic.p50_ms, "p99": classic.p99_ms },
-        "mean_above_store_ms": mean_above,
-        "figures": figures::to_json(&rows),
+        "direct_replication_ms": { "p50": classic.p50_ms, "p99": classic.p99_ms },
+        "mean_overhead_ms": mean_above,
+        "measurements": figures::to_json(&rows),
     });
     results::keep(places, "e2e", found)
 }
 
-/// Times single records once the load has settled, between two readings.
+/// Waits for the warm-up to end, then measures the probe latencies between two snapshots.
 fn measure(
     arguments: &Arguments,
     cluster: &Cluster,
@@ -127,19 +130,20 @@ fn measure(
     Ok((read(cluster, leader, meter)?, end_to_end::run(leader, probe, pace)?, read(cluster, leader, meter)?))
 }
 
-/// Times single records that the follower gets from the leader.
+/// Measures the probe latencies on a topic with direct replication.
 fn without_bucket(arguments: &Arguments, cluster: &Cluster, leader: Leader) -> Result<Quantiles, Failure> {
     let topic = topic_at(&mut cluster.client()?, leader, "classic", Side::Bytes.topic_configs())?;
     Ok(Quantiles::of(&end_to_end::run(leader, &topic, pace(WITHOUT_BUCKET_SECONDS, arguments.every))?.consumed))
 }
 
 fn pace(seconds: u32, every_ms: u64) -> Pace {
-    let records = usize::try_from((u64::from(seconds) * 1000).div_ceil(every_ms)).expect("an hour of milliseconds");
+    let records =
+        usize::try_from((u64::from(seconds) * 1000).div_ceil(every_ms)).expect("the probe count fits in usize");
     let every = Duration::from_millis(every_ms);
     Pace { warm_up: PROBES_WARM_UP, records, record_bytes: PROBE_BYTES, every, acks: 1, read_at: ReadAt::Leader }
 }
 
-/// Creates a topic that this broker leads, and gives its name.
+/// Creates topics until one is led by `leader`, and returns the name of that topic.
 pub(crate) fn topic_at(
     client: &mut Client,
     leader: Leader,
@@ -154,7 +158,7 @@ pub(crate) fn topic_at(
             return Ok(topic);
         }
     }
-    Err(Failure::new(format!("none of {TOPICS_MAX} topics is led by broker {}", leader.node)))
+    Err(Failure::new(format!("none of the {TOPICS_MAX} created topics is led by broker {}", leader.node)))
 }
 
 fn read(cluster: &Cluster, leader: Leader, meter: Meter) -> Result<Reading, Failure> {
@@ -170,12 +174,15 @@ fn read(cluster: &Cluster, leader: Leader, meter: Meter) -> Result<Reading, Fail
     })
 }
 
-/// Milliseconds of the mean that are not the store's: the window, and the way through our own threads. Means add up and medians do not, so
-/// this one does not grow where the store's answers scatter more, and shows whether a change is worth something.
+/// Returns the mean end-to-end latency minus the mean PUT and GET latencies, in milliseconds. The remainder is the
+/// combiner window and the time spent in Sakia's threads.
+///
+/// Means are additive and medians are not, so this value does not grow with the variance of the store's latency. That
+/// makes it the best value for evaluating a code change.
 fn mean_above_store(consumed: &[Duration], counted: &Counts) -> f64 {
     let of = |name: &str| counted.get(name).copied().unwrap_or_default();
     let store = of("put_seconds") / of("puts_timed") + of("get_seconds") / of("gets_timed");
-    let count = u32::try_from(consumed.len()).expect("an hour of milliseconds");
+    let count = u32::try_from(consumed.len()).expect("the probe count fits in u32");
     ((consumed.iter().sum::<Duration>() / count).as_secs_f64() - store) * 1000.0
 }
 
@@ -187,25 +194,30 @@ fn rows(consumed: Quantiles, before: &Reading, after: &Reading) -> Vec<Figure> {
     let seconds = (after.at - before.at).as_secs_f64();
     let row = |name, value, unit, target| Figure { name, value, unit, target: Target::AtMost(target) };
     vec![
-        row("p50 above the store's PUT and GET", consumed.p50_ms - store(0.5), "ms", WINDOW_MS / 2.0 + 1.0),
-        row("p99 above the store's PUT and GET", consumed.p99_ms - store(0.99), "ms", WINDOW_MS + 3.0),
+        row("p50 overhead over store PUT + GET", consumed.p50_ms - store(0.5), "ms", WINDOW_MS / 2.0 + 1.0),
+        row("p99 overhead over store PUT + GET", consumed.p99_ms - store(0.99), "ms", WINDOW_MS + 3.0),
         row(
-            "combiner and store threads of the leader",
+            "leader combiner and store thread CPU",
             (after.object_threads - before.object_threads) / seconds * 100.0,
             "% of a core",
             15.0,
         ),
         row("GETs per object", of("get_requests") / of("objects"), "", 1.05),
-        row("control bytes of record bytes", of("replication_control_bytes") / of("object_bytes") * 100.0, "%", 2.0),
-        row("objects per second", of("objects") / seconds, "", 1000.0 / WINDOW_MS),
-        // The bound above would not see a window that grows.
         row(
-            "age of an object's first byte at its PUT",
+            "control traffic relative to WAL bytes",
+            of("replication_control_bytes") / of("object_bytes") * 100.0,
+            "%",
+            2.0,
+        ),
+        row("objects per second", of("objects") / seconds, "", 1000.0 / WINDOW_MS),
+        // The upper bound on objects per second would not detect a window that has become too long.
+        row(
+            "age of oldest record at start of PUT",
             (of("object_age_seconds") - of("put_seconds")) / of("puts_timed") * 1000.0,
             "ms",
             WINDOW_MS + 1.0,
         ),
-        row("times followers fell back to record bytes", of("fallbacks"), "", 0.0),
+        row("fallbacks to direct replication", of("fallbacks"), "", 0.0),
         after.steal.since(before.steal),
     ]
 }
@@ -216,9 +228,9 @@ fn print(arguments: &Arguments, rows: &[Figure], consumed: Quantiles, kept: Opti
         arguments.seconds, arguments.every
     );
     if let Some(kept) = kept {
-        println!("beside {kept:.1} of {} MB/s with acks=1", arguments.rate);
+        println!("background load: {kept:.1} of {} MB/s with acks=1", arguments.rate);
     }
-    println!("end to end p50 {:.2} ms, p99 {:.2} ms", consumed.p50_ms, consumed.p99_ms);
+    println!("end-to-end p50 {:.2} ms, p99 {:.2} ms", consumed.p50_ms, consumed.p99_ms);
     figures::print(rows);
 }
 
@@ -227,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_store_takes_on_average_is_not_counted_as_ours() {
+    fn mean_overhead_excludes_mean_store_latency() {
         let counted = [("put_seconds", 0.8), ("puts_timed", 100.0), ("get_seconds", 0.3), ("gets_timed", 50.0)];
         let consumed = [20, 24].map(Duration::from_millis);
         assert!((mean_above_store(&consumed, &Counts::from(counted)) - 8.0).abs() < 1e-9);

@@ -1,12 +1,16 @@
-//! `tier`: how fast records come out of the slow store, and what that does to those who read new ones.
+//! The `tier` scenario: measures tiered storage read throughput and its effect on tailing consumers.
 //!
-//! Topics are written and leave the disks. Each is read once by a consumer and once by plain GETs of its objects, as many at a time as a
-//! broker reads ahead: the share that the consumer reaches is ours. Then records are sent one by one to a consumer at the same leader, in
-//! turns with and without others who read old records there: what these turns differ by beyond what turns without them differ by is ours.
+//! The scenario fills several topics and waits until their closed segments exist only in tiered storage. Each topic is
+//! read once by a consumer and once with plain GETs, at the same concurrency as the broker's read-ahead. The ratio of
+//! the two rates shows the broker's efficiency.
 //!
-//! The bucket takes its time for each GET, so that the machine is not what limits both ways.
+//! Then single records are sent to a tailing consumer on the same leader, in trials that alternate between having no
+//! cold readers and having some. The effect of the cold readers is the change in p99 latency beyond the noise between
+//! the control trials.
 //!
-//! What it costs to tell the readers apart is measured in [`attribution`].
+//! The bucket delays every GET, so that neither read path is limited by the machine.
+//!
+//! The [`attribution`] module reuses this setup to measure the overhead of cost attribution.
 
 pub(crate) mod attribution;
 
@@ -32,54 +36,55 @@ use crate::table::median;
 use crate::through_bucket::topic_at;
 use crate::wire::{Client, Leader};
 
-/// As in KIP-1267's test.
+/// The record size of the KIP-1267 performance test.
 const RECORD_BYTES: u32 = 1_024;
-/// Some segments in each topic, and some parts in each segment.
+/// A segment size that gives each topic several segments, and makes each segment take several ranged GETs.
 const SEGMENT_BYTES: u32 = 64 << 20;
-/// What brokers read ahead of a consumer (`TIER_PARTS_AHEAD`).
+/// The number of ranged GETs that a broker issues ahead of a consumer. It must match the broker's read-ahead depth.
 const GETS_AT_ONCE: usize = 4;
 const LEAVES_WITHIN: Duration = Duration::from_mins(3);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Readers of old records beside those of new ones, and the pause between two fetches of 1 MiB: together 40 MB/s at most.
+/// Number of cold readers that run next to the tailing consumer. Each waits for [`COLD_FETCH_DELAY`] between fetches of
+/// 1 MiB, so together they read at most 40 MB/s.
 const COLD_READERS: usize = 4;
 const COLD_PAUSE: Duration = Duration::from_millis(100);
 const HOT_WARM_UP: usize = 50;
 const HOT_EVERY: Duration = Duration::from_millis(10);
 const HOT_BYTES: usize = 1_600;
 
-/// Arguments of `tier` and of `attribution`.
+/// Command-line arguments of `tier` and `attribution`.
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// Topics of old records
+    /// Number of topics in tiered storage
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=50))]
     topics: u32,
-    /// MiB in each; together they are to be more than a broker keeps in memory, 256 MiB
+    /// Size of each topic in MiB; the total should exceed the broker's 256 MiB read cache
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(70..=2000))]
     mib: u32,
-    /// Least milliseconds of a GET
+    /// Minimum GET latency of the bucket, in milliseconds
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     get_latency: u32,
-    /// Turns with what is measured; one more is without it
+    /// Number of test trials; a control trial runs before and after each one
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(2..=100))]
     turns: u32,
-    /// Seconds of each turn
+    /// Duration of each trial in seconds
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
     #[command(flatten)]
     places: Places,
 }
 
-/// A topic whose records left the disks, but for the last.
+/// A topic whose segments, except for the last one, exist only in tiered storage.
 struct Cold {
     name: String,
-    /// The first offset on a disk.
+    /// The local log start offset. Records below it are read from tiered storage.
     end: i64,
-    /// Its folder in the slow store.
+    /// The part of the object key that identifies the topic in tiered storage.
     folder: String,
 }
 
-/// Runs it and prints the table.
+/// Runs the scenario, prints the results and saves them.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let places = &arguments.places;
     cluster::jars(&places.libs())?;
@@ -92,21 +97,21 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let (moved, spread) = moved(&turns);
     let figures = [
         Figure {
-            name: "a consumer's rate, of that of parallel GETs",
+            name: "consumer rate relative to parallel GETs",
             value: median(shares.iter().map(|(consumed, got)| consumed.rate_mb() / got.rate_mb()).collect()) * 100.0,
             unit: "%",
             target: Target::AtLeast(80.0),
         },
         Figure {
-            name: "p99 of new records moved by readers of old ones",
+            name: "tailing p99 increase with cold readers",
             value: (moved - spread) * 100.0,
-            unit: "% beyond the spread",
+            unit: "% beyond noise",
             target: Target::AtMost(10.0),
         },
         Steal::now().since(steal),
     ];
     println!(
-        "\ntier: {} topics of {} MiB, a GET takes {} ms or more",
+        "\ntier: {} topics of {} MiB, GET latency at least {} ms",
         arguments.topics, arguments.mib, arguments.get_latency
     );
     for (consumed, got) in &shares {
@@ -116,16 +121,16 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             got.rate_mb()
         );
     }
-    println!("p99 of new records, without and with {COLD_READERS} readers of old ones: {} ms", in_turn(&turns));
-    println!("these read {read:.1} MB/s; with them {:+.1} %, without {:.1} % apart", moved * 100.0, spread * 100.0);
+    println!("tailing p99, alternately without and with {COLD_READERS} cold readers: {} ms", in_turn(&turns));
+    println!("cold readers: {read:.1} MB/s; p99 change {:+.1} %, noise {:.1} %", moved * 100.0, spread * 100.0);
     figures::print(&figures);
     keep("tier", arguments, &cluster, &figures, &turns)
 }
 
-/// Followers get record bytes: the latency of the bucket is that of the slow store alone.
+/// The tailing topics use direct replication, so that the bucket's GET latency affects only tiered storage reads.
 const HOT: &[(&str, &str)] = &[("remote.wal.storage.enable", "false")];
 
-/// A cluster whose bucket takes its time, and from whose disks records leave soon.
+/// Starts a cluster whose bucket delays GETs, and which copies and deletes local segments promptly.
 fn start(arguments: &Arguments, folder: &Path, port_base: u16, more: &[&str]) -> Result<Cluster, Failure> {
     let latency = arguments.get_latency.to_string();
     let soon = ["remote.log.manager.task.interval.ms=500", "log.retention.check.interval.ms=500"];
@@ -133,7 +138,7 @@ fn start(arguments: &Arguments, folder: &Path, port_base: u16, more: &[&str]) ->
     Cluster::sakia(&arguments.places.sakia(), folder, port_base, &[&words[..], more].concat())
 }
 
-/// Writes the topics of old records, all led by one broker.
+/// Creates and fills the cold topics, which all have the same leader.
 fn fill(arguments: &Arguments, cluster: &Cluster) -> Result<(Leader, Vec<Cold>), Failure> {
     let mut client = cluster.client()?;
     client.create_topic("hot", HOT)?;
@@ -142,7 +147,7 @@ fn fill(arguments: &Arguments, cluster: &Cluster) -> Result<(Leader, Vec<Cold>),
     Ok((leader, (0..arguments.topics).map(write).collect::<Result<_, _>>()?))
 }
 
-/// `sakia dev` has its slow store in the same bucket.
+/// Returns the tiered storage location of `sakia dev`, which is in the same bucket as the remote WAL.
 fn store(places: &Places) -> Place {
     let port = places.port_base;
     let key = |name: &str, value: &str| (name.to_owned(), value.to_owned());
@@ -152,7 +157,7 @@ fn store(places: &Places) -> Place {
     }
 }
 
-/// Writes a topic and waits until only its last segment is on the disks.
+/// Fills a topic and waits until only its last segment is on local disk.
 fn write(arguments: &Arguments, cluster: &Cluster, leader: Leader, name: &str) -> Result<Cold, Failure> {
     let segment = SEGMENT_BYTES.to_string();
     let configs = [
@@ -181,13 +186,16 @@ fn write(arguments: &Arguments, cluster: &Cluster, leader: Leader, name: &str) -
             return Ok(Cold { end, folder: format!("/{}/", at_leader.topic_id(&name)?), name });
         }
         if Instant::now() > deadline {
-            return Err(Failure::new(format!("the disks still have {name} from offset {end} on")));
+            return Err(Failure::new(format!(
+                "timed out waiting for {name} to be tiered; its local log start offset is {end}"
+            )));
         }
         thread::sleep(LOOK_EVERY);
     }
 }
 
-/// Each topic as a consumer gets it, and by plain GETs; every other one in the other order.
+/// Reads each topic with a consumer and with plain GETs, and returns both throughputs. The order of the two reads
+/// alternates between topics.
 fn shares(place: &Place, leader: Leader, topics: &[Cold]) -> Result<Vec<(Amount, Amount)>, Failure> {
     let consume = |topic: &Cold| {
         let stop = &AtomicBool::new(false);
@@ -206,14 +214,15 @@ fn shares(place: &Place, leader: Leader, topics: &[Cold]) -> Result<Vec<(Amount,
     topics.iter().enumerate().map(both).collect()
 }
 
-/// The p99 of each turn in ms, the first and each second one without readers of old records; and the MB/s that these read.
+/// Runs the latency trials, starting with a control trial without cold readers and then alternating. Returns the p99 of
+/// each trial in milliseconds, and the median rate of the cold readers in MB/s.
 fn turns(
     arguments: &Arguments,
     client: &mut Client,
     leader: Leader,
     topics: &[Cold],
 ) -> Result<(Vec<f64>, f64), Failure> {
-    let records = usize::try_from(arguments.seconds * 100).expect("a few");
+    let records = usize::try_from(arguments.seconds * 100).expect("the record count fits in usize");
     let pace = Pace {
         warm_up: HOT_WARM_UP,
         records,
@@ -223,7 +232,7 @@ fn turns(
         read_at: ReadAt::Leader,
     };
     let (mut turns, mut rates) = (Vec::new(), Vec::new());
-    // All turns meet the same cluster, and a disk that has nothing left to write.
+    // Create all topics and flush the disk first, so that every trial starts from the same conditions.
     let hot = (0..=arguments.turns * 2).map(|turn| topic_at(client, leader, &format!("hot-{turn}"), HOT));
     let hot = hot.collect::<Result<Vec<_>, _>>()?;
     sync()?;
@@ -237,7 +246,8 @@ fn turns(
     Ok((turns, median(rates)))
 }
 
-/// Does something while so many read old records, and gives what these got.
+/// Runs `action` while `readers` consumers read from tiered storage. Returns its result and the readers' total
+/// throughput.
 fn beside<T>(
     readers: usize,
     leader: Leader,
@@ -265,14 +275,16 @@ fn beside<T>(
         stop.store(true, Ordering::Relaxed);
         let mut bytes = 0;
         for reader in readers {
-            bytes += reader.join().expect("a reader does not panic")?;
+            bytes += reader.join().expect("a reader thread panicked")?;
         }
         Ok((done?, Amount { bytes, took: began.elapsed() }))
     })
 }
 
-/// How much the median turn with what is measured lies above the median one without it, and how far neighbours without it lie apart; as
-/// shares.
+/// Returns the effect and the noise, both as fractions of the median control trial.
+///
+/// Control trials are at the even indexes. The effect is the median test trial minus the median control trial. The
+/// noise is the median difference between consecutive control trials.
 fn moved(turns: &[f64]) -> (f64, f64) {
     let without: Vec<f64> = turns.iter().copied().step_by(2).collect();
     let with: Vec<f64> = turns.iter().copied().skip(1).step_by(2).collect();
@@ -297,8 +309,8 @@ fn keep(
         "topics": arguments.topics,
         "mib": arguments.mib,
         "get_latency_ms": arguments.get_latency,
-        "turns": turns,
-        "figures": figures::to_json(figures),
+        "trials": turns,
+        "measurements": figures::to_json(figures),
     });
     results::keep(&arguments.places, scenario, found)
 }
@@ -308,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn turns_are_compared_with_what_differs_anyway() {
+    fn effect_and_noise_are_relative_to_control_trials() {
         let (moved, spread) = moved(&[2.0, 3.0, 2.2, 2.6, 2.0, 2.6, 1.8]);
         assert!((moved - 0.3).abs() < 1e-9 && (spread - 0.1).abs() < 1e-9, "{moved} {spread}");
     }

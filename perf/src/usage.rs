@@ -1,18 +1,18 @@
-//! What a process has used, from /proc: processor seconds of all its threads, memory held.
+//! Reads the CPU time and resident memory of processes and threads from `/proc`.
 
 use std::fs;
 use std::process::Command;
 
 use crate::failure::Failure;
 
-/// Processor seconds and memory of one process up to now.
+/// The cumulative CPU time and current memory use of a process or thread.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Usage {
-    /// In user space.
+    /// CPU time spent in user mode.
     pub(crate) user_seconds: f64,
-    /// In the kernel on its behalf.
+    /// CPU time spent in kernel mode.
     pub(crate) system_seconds: f64,
-    /// Resident memory.
+    /// Resident set size.
     pub(crate) resident_mib: f64,
 }
 
@@ -21,7 +21,7 @@ impl Usage {
         self.user_seconds + self.system_seconds
     }
 
-    /// What was used since `earlier`; memory is that of now.
+    /// Returns the CPU time used since `earlier`, with the current resident set size.
     pub(crate) fn since(self, earlier: Self) -> Self {
         Self {
             user_seconds: self.user_seconds - earlier.user_seconds,
@@ -31,7 +31,7 @@ impl Usage {
     }
 }
 
-/// Reads the usage of processes; knows how long a tick of the clock in /proc is.
+/// Reads [`Usage`] from `/proc`, converting clock ticks to seconds and pages to MiB.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Meter {
     ticks_per_second: f64,
@@ -43,14 +43,14 @@ impl Meter {
         Ok(Self { ticks_per_second: configured("CLK_TCK")?, page_mib: configured("PAGESIZE")? / f64::from(1 << 20) })
     }
 
-    /// Usage of the process `pid`.
+    /// Returns the usage of all threads of the process `pid` together.
     pub(crate) fn read(self, pid: u32) -> Result<Usage, Failure> {
         let path = format!("/proc/{pid}/stat");
         let text = fs::read_to_string(&path).map_err(|error| Failure::of(&path, error))?;
-        self.parse(&text).ok_or_else(|| Failure::new(format!("{path} reads {text}")))
+        self.parse(&text).ok_or_else(|| Failure::new(format!("failed to parse {path}: {text}")))
     }
 
-    /// Usage of the threads of the process `pid`, by name; those that end meanwhile are left out.
+    /// Returns the name and usage of each thread of the process `pid`. Threads that exit during the call are omitted.
     pub(crate) fn threads(self, pid: u32) -> Result<Vec<(String, Usage)>, Failure> {
         let folder = format!("/proc/{pid}/task");
         let tasks = fs::read_dir(&folder).map_err(|error| Failure::of(&folder, error))?;
@@ -62,7 +62,8 @@ impl Meter {
         Ok(tasks.filter_map(thread).collect())
     }
 
-    /// Fields after the name, which may hold anything: utime is the 12th, stime the 13th, rss (pages) the 22nd.
+    /// Parses a `stat` file. The command name can contain any character, so fields are counted from its closing
+    /// parenthesis: `utime` is the 12th, `stime` the 13th and `rss` (in pages) the 22nd.
     fn parse(self, stat: &str) -> Option<Usage> {
         let (_, rest) = stat.rsplit_once(')')?;
         let field = |number: usize| rest.split_ascii_whitespace().nth(number)?.parse::<f64>().ok();
@@ -77,7 +78,7 @@ impl Meter {
 fn configured(name: &str) -> Result<f64, Failure> {
     let output = Command::new("getconf").arg(name).output().map_err(|error| Failure::of("getconf", error))?;
     let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    text.parse().map_err(|error| Failure::of(format!("getconf {name} printed {text}"), error))
+    text.parse().map_err(|error| Failure::of(format!("unexpected output of getconf {name}: {text}"), error))
 }
 
 #[cfg(test)]
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_found_behind_any_name() {
+    fn parses_stat_with_parentheses_in_command_name() {
         let meter = Meter { ticks_per_second: 100.0, page_mib: 4096.0 / 1_048_576.0 };
         let stat =
             "77 (a) b (c)) S 1 77 77 0 -1 4194560 1 2 3 4 150 50 7 8 20 0 9 0 12345 999424 256 18446744073709551615";
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_work_is_seen() {
+    fn measures_cpu_time_of_current_process() {
         let meter = Meter::new().unwrap();
         let before = meter.read(std::process::id()).unwrap();
         let mut sum = 0u64;

@@ -1,7 +1,8 @@
-//! Apache Kafka: jars by Maven, two brokers and a controller by KRaft, heap and collector as its own start script sets.
+//! Starts an Apache Kafka cluster of two brokers and one KRaft controller, with the heap size and garbage collector of
+//! Kafka's own start scripts.
 //!
-//! Settings that must be comparable are those of `sakia dev`: two replicas, `min.insync.replicas` 1, no sync on the
-//! produce path, consumers read in their zone. Everything else is Kafka's default.
+//! The configs that affect the comparison match `sakia dev`: two replicas, `min.insync.replicas=1`, no fsync on the
+//! produce path, and rack-aware fetching from followers. Everything else has Kafka's default value.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +19,7 @@ use crate::process::{EndBy, Process, output_of};
 const FETCH_WITHIN: Duration = Duration::from_secs(600);
 const FORMAT_WITHIN: Duration = Duration::from_secs(60);
 
-/// As in kafka-server-start.sh and kafka-run-class.sh.
+/// The JVM options of `kafka-server-start.sh` and `kafka-run-class.sh`.
 const JVM: [&str; 7] = [
     "-Xmx1G",
     "-Xms1G",
@@ -29,10 +30,10 @@ const JVM: [&str; 7] = [
     "-XX:+ExplicitGCInvokesConcurrent",
 ];
 
-/// A node: its number, its role, its port above the base.
+/// The node ID, role and port offset of each node.
 const NODES: [(u16, &str, u16); 3] = [(1, "broker", 92), (2, "broker", 192), (3, "controller", 93)];
 
-/// Fills the folder with the jars of the test tools' pom.xml, unless they are there.
+/// Downloads the jars listed in the integration tests' `pom.xml` into `libs` with Maven, unless they are already there.
 pub(crate) fn jars(libs: &Path) -> Result<(), Failure> {
     let there = fs::read_dir(libs).is_ok_and(|entries| {
         entries.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with("kafka_2.13-"))
@@ -54,7 +55,7 @@ pub(crate) fn jars(libs: &Path) -> Result<(), Failure> {
     output_of(&words, FETCH_WITHIN).map(|_| ())
 }
 
-/// Formats three folders, starts three JVMs, waits for both brokers.
+/// Formats the log directories, starts one JVM per node and waits until both brokers are ready.
 pub(super) fn start(libs: &Path, folder: &Path, port_base: u16) -> Result<Cluster, Failure> {
     fs::create_dir_all(folder).map_err(|error| Failure::of(folder.display(), error))?;
     let guard = Folder(folder.to_owned());
@@ -71,7 +72,7 @@ pub(super) fn start(libs: &Path, folder: &Path, port_base: u16) -> Result<Cluste
         let mut words = files.java(&["kafka.Kafka", &properties]);
         words.splice(1..1, JVM.map(str::to_owned));
         let output = folder.join(format!("{node}.log"));
-        let process = Process::start(&format!("Kafka's {name}"), &words, &output, EndBy::Killing)?;
+        let process = Process::start(&format!("Kafka {name}"), &words, &output, EndBy::Killing)?;
         pids.insert(name, process.id());
         processes.push(process);
     }
@@ -98,7 +99,8 @@ struct Files<'a> {
 }
 
 impl Files<'_> {
-    /// A JVM with the jars; warnings of the tools stay out of standard output.
+    /// Builds a `java` command with Kafka's jars on the class path. Log messages go to standard error, so that standard
+    /// output can be parsed.
     fn java(&self, words: &[&str]) -> Vec<String> {
         let log = machine::repository().join("tools/sakia/tests/java/log4j2.xml");
         let mut command = vec!["java".to_owned(), format!("-Dlog4j2.configurationFile={}", log.display())];
@@ -124,13 +126,13 @@ impl Files<'_> {
              controller.listener.names=CONTROLLER\n\
              listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT\n\
              {listener}\
-             log.dirs={folder}\n\
+             log.dirs={log_dir}\n\
              offsets.topic.replication.factor=2\n\
              min.insync.replicas=1\n\
              replica.selector.class=org.apache.kafka.common.replica.RackAwareReplicaSelector\n\
              group.initial.rebalance.delay.ms=0\n",
             controller = base + 93,
-            folder = self.folder.join(format!("data-{node}")).display(),
+            log_dir = self.folder.join(format!("data-{node}")).display(),
         );
         let path = self.properties(node);
         fs::write(&path, text).map_err(|error| Failure::of(path.display(), error))?;

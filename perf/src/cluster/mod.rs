@@ -1,6 +1,6 @@
-//! Two brokers and a controller (and Sakia's bucket) as processes on loopback.
+//! A cluster of two brokers and a controller, plus a bucket for Sakia, running as processes on loopback.
 //!
-//! Always: dropping a cluster ends its processes, brokers first, and takes its folder away.
+//! Dropping a [`Cluster`] stops its processes, brokers first, and deletes its data directory.
 
 mod kafka;
 mod sakia;
@@ -22,25 +22,26 @@ use crate::wire::Client;
 const READY_WITHIN: Duration = Duration::from_secs(90);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// A running Sakia or Apache Kafka cluster.
 pub(crate) struct Cluster {
-    /// In the order in which they are to end.
+    /// The child processes, in shutdown order.
     processes: Vec<Process>,
     folder: Folder,
-    /// Of the bucket, where that lies elsewhere.
+    /// The bucket's data directory, if it is outside `dir`.
     bucket_folder: Option<Folder>,
-    /// What its processes write about themselves, below the folder.
+    /// The directories that contain process logs, relative to `dir`.
     logs: &'static [&'static str],
-    /// Pid of each member: `broker 1`, `broker 2`, `controller 3`, `bucket`.
+    /// Process IDs by name: `broker 1`, `broker 2`, `controller 3` and `bucket`.
     pids: BTreeMap<String, u32>,
     bootstrap: SocketAddr,
-    /// Ports that serve counts: name and address of the page.
+    /// The name and HTTP address of each broker that serves `/metrics`. Empty for Apache Kafka.
     pages: Vec<(String, SocketAddr)>,
-    /// What it said of itself that belongs to the results.
+    /// Details that are saved with the results, such as the version or the bucket's latency.
     pub(crate) remarks: Value,
 }
 
-/// Taken away when dropped; declared behind the processes, so that nobody writes into it any more.
+/// Deletes a directory recursively when dropped. [`Cluster`] declares it after the processes, so that they have stopped
+/// writing by then.
 struct Folder(PathBuf);
 
 impl Drop for Folder {
@@ -50,12 +51,13 @@ impl Drop for Folder {
 }
 
 impl Cluster {
-    /// Sakia, by `sakia dev` with these arguments.
+    /// Starts Sakia by running `sakia dev` with the given extra arguments.
     pub(crate) fn sakia(binary: &Path, folder: &Path, port_base: u16, arguments: &[&str]) -> Result<Self, Failure> {
         sakia::start(binary, folder, port_base, arguments)
     }
 
-    /// The same with a bucket that keeps its objects in memory: elsewhere it does not share a disk with brokers either.
+    /// Starts Sakia with a bucket that keeps its objects in memory, because a real object store does not share a disk
+    /// with the brokers.
     pub(crate) fn sakia_apart(places: &Places, arguments: &[&str]) -> Result<Self, Failure> {
         let folder = Folder(in_memory("bucket"));
         let option = format!("--bucket-data={}", folder.0.display());
@@ -65,12 +67,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Apache Kafka from a folder of jars.
+    /// Starts Apache Kafka from the jars in `libs`.
     pub(crate) fn kafka(libs: &Path, folder: &Path, port_base: u16) -> Result<Self, Failure> {
         kafka::start(libs, folder, port_base)
     }
 
-    /// Where it keeps everything until it is dropped.
+    /// Returns the data directory, which is deleted when the cluster is dropped.
     pub(crate) fn folder(&self) -> &Path {
         &self.folder.0
     }
@@ -83,18 +85,19 @@ impl Cluster {
         Client::connect(self.bootstrap)
     }
 
-    /// What each member has used up to now.
+    /// Returns the cumulative resource usage of each process.
     pub(crate) fn usage(&self, meter: Meter) -> Result<BTreeMap<String, Usage>, Failure> {
         self.pids.iter().map(|(name, pid)| Ok((name.clone(), meter.read(*pid)?))).collect()
     }
 
-    /// What each thread of a member has used up to now.
+    /// Returns the cumulative resource usage of each thread of the named process.
     pub(crate) fn threads(&self, member: &str, meter: Meter) -> Result<Vec<(String, Usage)>, Failure> {
-        let pid = self.pids.get(member).ok_or_else(|| Failure::new(format!("there is no {member}")))?;
+        let pid =
+            self.pids.get(member).ok_or_else(|| Failure::new(format!("the cluster has no process named {member}")))?;
         meter.threads(*pid)
     }
 
-    /// Copies what its processes wrote about themselves: after a failure the folder goes, the reasons stay.
+    /// Copies the process logs to `to`, so that they outlive the data directory after a failure.
     pub(crate) fn save_logs(&self, to: &Path) -> std::io::Result<()> {
         std::fs::create_dir_all(to)?;
         for folder in self.logs.iter().map(|folder| self.folder.0.join(folder)) {
@@ -109,26 +112,27 @@ impl Cluster {
         Ok(())
     }
 
-    /// The bucket gets the processor time that brokers leave: elsewhere it has machines of its own.
+    /// Gives the bucket process idle scheduling priority, because a real object store does not compete with the brokers
+    /// for CPU.
     pub(crate) fn let_bucket_yield(&self) {
         if let Some(pid) = self.pids.get("bucket") {
             let_process_yield(*pid);
         }
     }
 
-    /// Pages of counts, by name.
+    /// Returns the name and HTTP address of each broker that serves `/metrics`.
     pub(crate) fn pages(&self) -> &[(String, SocketAddr)] {
         &self.pages
     }
 
-    /// Waits until every broker says that both live.
+    /// Waits until each broker reports two live brokers in its metadata.
     fn wait_until_ready(&mut self, brokers: &[SocketAddr]) -> Result<(), Failure> {
         let deadline = Instant::now() + READY_WITHIN;
         for broker in brokers {
             while !knows_both(*broker) {
                 self.processes.iter_mut().try_for_each(Process::must_run)?;
                 if Instant::now() > deadline {
-                    return Err(Failure::new(format!("the broker at {broker} is not ready in time")));
+                    return Err(Failure::new(format!("timed out waiting for the broker at {broker} to become ready")));
                 }
                 std::thread::sleep(LOOK_EVERY);
             }

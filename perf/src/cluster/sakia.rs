@@ -1,4 +1,5 @@
-//! Sakia: one `sakia dev`, which starts bucket, controller and brokers; who is who is read from what it prints.
+//! Starts a Sakia cluster with `sakia dev`, which runs the bucket, the controller and the brokers. Their process IDs
+//! are parsed from its output.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,11 +12,13 @@ use crate::failure::Failure;
 use crate::machine;
 use crate::process::{EndBy, Process, output_of};
 
-/// Starts it afresh in `folder`, waits until it says `ready`.
+/// Starts an empty cluster in `dir` and waits until `sakia dev` prints `ready`.
 pub(super) fn start(binary: &Path, folder: &Path, port_base: u16, arguments: &[&str]) -> Result<Cluster, Failure> {
     if !binary.exists() {
         let path = binary.display();
-        return Err(Failure::new(format!("{path} is missing; build it first: cargo build --release --package sakia")));
+        return Err(Failure::new(format!(
+            "{path} does not exist; build it with: cargo build --release --package sakia"
+        )));
     }
     fs::create_dir_all(folder).map_err(|error| Failure::of(folder.display(), error))?;
     let guard = Folder(folder.to_owned());
@@ -34,7 +37,7 @@ pub(super) fn start(binary: &Path, folder: &Path, port_base: u16, arguments: &[&
         process.wait_for(READY_WITHIN, |text| text.lines().any(|line| line == "ready").then(|| text.to_owned()))?;
     let pids = pids_in(&text);
     if pids.len() < 4 {
-        return Err(Failure::new(format!("sakia dev named {} processes:\n{text}", pids.len())));
+        return Err(Failure::new(format!("expected 4 processes, but sakia dev listed {}:\n{text}", pids.len())));
     }
     let brokers = [loopback(port_base + 92), loopback(port_base + 192)];
     let bucket_line = text.lines().find(|line| line.starts_with("bucket    PUT")).unwrap_or_default();
@@ -59,14 +62,14 @@ pub(super) fn start(binary: &Path, folder: &Path, port_base: u16, arguments: &[&
 }
 
 impl Cluster {
-    /// Kills a broker of Sakia, as `kill -9` does.
+    /// Kills a Sakia broker with SIGKILL.
     pub(crate) fn kill_broker(&self, node: i32) -> Result<(), Failure> {
         let pid = self.pids.get(&format!("broker {node}"));
-        let pid = pid.ok_or_else(|| Failure::new(format!("there is no broker {node}")))?;
+        let pid = pid.ok_or_else(|| Failure::new(format!("the cluster has no broker {node}")))?;
         output_of(&["kill".to_owned(), "-KILL".to_owned(), pid.to_string()], READY_WITHIN).map(drop)
     }
 
-    /// Starts it again, as from a second terminal. It may not be ready yet.
+    /// Restarts a killed broker with `sakia dev --restart`. The broker may not be ready yet when this returns.
     pub(crate) fn restart_broker(&mut self, binary: &Path, node: i32) -> Result<(), Failure> {
         let (folder, port_base) = (&self.folder.0, self.bootstrap.port() - 92);
         let mut words = vec![binary.display().to_string(), "dev".to_owned()];
@@ -81,13 +84,14 @@ impl Cluster {
     }
 }
 
-/// Of a line as `broker 2 runs again, pid 77; Ctrl-C …`.
+/// Parses the process ID from a line such as `broker 2 restarted, pid 77; Ctrl-C …`.
 fn pid_again(text: &str) -> Option<u32> {
-    let (_, rest) = text.split_once(" runs again, pid ")?;
+    let (_, rest) = text.split_once(" restarted, pid ")?;
     rest.split_once(';')?.0.parse().ok()
 }
 
-/// Lines as `broker 1  az1  port 9092  pid 77 …`: the name is what stands before the zone.
+/// Parses process names and IDs from lines such as `broker 1  az1  port 9092  pid 77 …`. The name is everything before
+/// the zone column.
 fn pids_in(text: &str) -> BTreeMap<String, u32> {
     let row = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -103,13 +107,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_started_again_has_another_pid() {
-        assert_eq!(pid_again("broker 2 runs again, pid 77; Ctrl-C here or in the first terminal stops it\n"), Some(77));
-        assert_eq!(pid_again("broker 2 runs again, pid 7"), None, "the line is not whole yet");
+    fn parses_pid_of_restarted_broker() {
+        assert_eq!(pid_again("broker 2 restarted, pid 77; Ctrl-C here or in the first terminal stops it\n"), Some(77));
+        assert_eq!(pid_again("broker 2 restarted, pid 7"), None, "an incomplete line must not be parsed");
     }
 
     #[test]
-    fn members_are_read_from_the_greeting() {
+    fn parses_pids_from_startup_banner() {
         let text = "data      /d\n\
                     bucket        –    port 9000   pid 7        kill -9 7        http://127.0.0.1:9000/_ledger\n\
                     broker 1      az1  port 9092   pid 8        kill -9 8        http://127.0.0.1:9644/\n";

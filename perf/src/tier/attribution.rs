@@ -1,10 +1,12 @@
-//! `attribution`: what it costs brokers to count for whom they read the slow store (KIP-1267).
+//! The `attribution` scenario: measures the CPU overhead of attributing tiered storage reads to clients (KIP-1267).
 //!
-//! The load is that of the KIP's test, shortened: 50 groups, each reading 10,000 records of 1 KB a second, all of them old. Groups that read
-//! one topic get its parts by the same GETs. Nobody writes meanwhile: what writing takes would only hide the rest.
+//! The workload is a shorter version of the KIP's test: 50 groups each read 10,000 records of 1 KB per second from
+//! tiered storage. Groups that read the same topic share GETs. Nothing is produced during the measurement, because the
+//! cost of writes would hide the overhead.
 //!
-//! The switch is read at the start, so clusters take turns: one has it on, two have it off. Both of these are needed, else a cluster that is
-//! a little slower than another one would seem to be an effect of the switch.
+//! Brokers read the attribution config at startup, so the trials rotate over three clusters: one with attribution
+//! enabled and two with it disabled. With a single control cluster, a chance difference between two clusters would look
+//! like an effect of attribution.
 
 use std::thread;
 use std::time::Duration;
@@ -21,12 +23,12 @@ use crate::wire::Leader;
 const GROUPS: usize = 50;
 const OFF: &str = "remote.log.metrics.cost.attribution.enabled=false";
 const ON: &str = "remote.log.metrics.cost.attribution.enabled=true";
-/// In the order of their first turns.
+/// The attribution config of each cluster, in the order of their first trials.
 const SWITCHES: [&str; 3] = [OFF, ON, OFF];
-/// Ports from one cluster to the next.
+/// Distance between the port bases of two clusters.
 const PORTS: u16 = 1000;
 
-/// A cluster with old records.
+/// A cluster with its cold topics and its attribution config.
 struct Side {
     switch: &'static str,
     cluster: Cluster,
@@ -34,11 +36,11 @@ struct Side {
     topics: Vec<Cold>,
 }
 
-/// Runs it and prints the table.
+/// Runs the scenario, prints the results and saves them.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let places = &arguments.places;
     cluster::jars(&places.libs())?;
-    // Declared first, dropped last.
+    // The guard is declared before the clusters, so that it is dropped after them.
     let data = Emptied(places.data());
     let mut sides = Vec::new();
     for (port_base, switch) in (places.port_base..).step_by(usize::from(PORTS)).zip(SWITCHES) {
@@ -48,26 +50,27 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         sides.push(Side { switch, cluster, leader, topics });
     }
     let meter = Meter::new()?;
-    // Once without counting: connections are new, and nothing is in memory.
+    // An unmeasured trial on each cluster warms up connections and caches.
     sides.iter().try_for_each(|side| side.turn(meter, arguments.seconds).map(drop))?;
     let turns = (0..=arguments.turns * 2).map(|turn| sides[side_of(turn)].turn(meter, arguments.seconds));
     let turns = turns.collect::<Result<Vec<f64>, Failure>>()?;
     sides.iter().try_for_each(Side::check)?;
     let (moved, spread) = moved(&turns);
     let figures = [Figure {
-        name: "processor time of a read, moved by attribution",
+        name: "read CPU increase with attribution",
         value: (moved - spread) * 100.0,
-        unit: "% beyond the spread",
+        unit: "% beyond noise",
         target: Target::AtMost(2.0),
     }];
     println!("\nattribution: {GROUPS} groups read {} topics of {} MiB", arguments.topics, arguments.mib);
-    println!("processor time of brokers, off and on: {} ms for a MB", in_turn(&turns));
-    println!("with it {:+.1} %, without {:.1} % apart", moved * 100.0, spread * 100.0);
+    println!("broker CPU time, alternately disabled and enabled: {} ms per MB", in_turn(&turns));
+    println!("CPU time change {:+.1} %, noise {:.1} %", moved * 100.0, spread * 100.0);
     figures::print(&figures);
     keep("attribution", arguments, &sides[0].cluster, &figures, &turns)
 }
 
-/// Every second turn has the switch on; those between go to the others alternately.
+/// Returns the index of the cluster for a trial. Odd trials use the cluster with attribution, and even trials alternate
+/// between the two control clusters.
 fn side_of(turn: u32) -> usize {
     match turn % 4 {
         0 => 0,
@@ -77,7 +80,7 @@ fn side_of(turn: u32) -> usize {
 }
 
 impl Side {
-    /// Processor milliseconds of the brokers for each MB that the groups get.
+    /// Runs one trial and returns the brokers' CPU milliseconds per MB that was consumed.
     fn turn(&self, meter: Meter, seconds: u64) -> Result<f64, Failure> {
         let before = self.broker_seconds(meter)?;
         let wait = || {
@@ -94,13 +97,16 @@ impl Side {
         Ok(brokers.map(|(_, used)| used.cpu_seconds()).sum())
     }
 
-    /// Fails unless reads were charged to clients exactly where they should be.
+    /// Checks that GETs were attributed to clients if and only if attribution is enabled.
     fn check(&self) -> Result<(), Failure> {
         let charged = counts::read(self.cluster.pages())?.get("client_gets").copied().unwrap_or_default();
         if (charged > 0.0) == (self.switch == ON) {
             return Ok(());
         }
-        Err(Failure::new(format!("with {} clients were charged {charged} GETs", self.switch)))
+        Err(Failure::new(format!(
+            "unexpected attribution with {}: {charged} GETs were attributed to clients",
+            self.switch
+        )))
     }
 }
 
@@ -109,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_without_it_are_on_different_clusters() {
+    fn consecutive_control_trials_use_different_clusters() {
         let sides: Vec<usize> = (0..9).map(side_of).collect();
         assert_eq!(sides, [0, 1, 2, 1, 0, 1, 2, 1, 0]);
         assert!(sides.iter().enumerate().all(|(turn, side)| (SWITCHES[*side] == ON) == (turn % 2 == 1)));

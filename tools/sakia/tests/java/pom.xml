@@ -4,7 +4,7 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>sakia.tests</groupId>
-  <artifactId>kafka-tools-of-apache</artifactId>
+  <artifactId>apache-kafka-jars</artifactId>
   <version>1</version>
   <packaging>pom</packaging>
   <properties>
