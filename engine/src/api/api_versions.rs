@@ -1,4 +1,6 @@
-//! ApiVersions: what this broker serves. Answered in any version, also ones we have never heard of. Pure.
+//! Handles ApiVersions, which lists the APIs and versions that this broker supports.
+//!
+//! Unlike other requests, it gets a response even if its version is unsupported. This module performs no I/O.
 
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::ApiKey;
@@ -20,15 +22,16 @@ pub(super) fn answer(request: &Request) -> Response {
 }
 
 fn range_of(key: ApiKey) -> (ApiKey, i16, i16) {
-    *SUPPORTED.iter().find(|row| row.0 == key).expect("ApiVersions is served")
+    *SUPPORTED.iter().find(|row| row.0 == key).expect("ApiVersions is in SUPPORTED")
 }
 
-/// A version we do not know gets a version 0 body, error 35, and our own range, so that the client can try again.
+/// Responds to an unsupported version with a version 0 body, `UNSUPPORTED_VERSION` and the supported range of
+/// ApiVersions, so that the client can retry with a lower version.
 fn unknown_version(request: &Request) -> Response {
     let body = listing(std::iter::once(range_of(ApiKey::ApiVersions)), ErrorCode::UnsupportedVersion);
     match encode_response(ApiKey::ApiVersions, 0, request.correlation_id, &body) {
         Ok(frame) => Response::Pieces(vec![frame]),
-        Err(error) => Response::Close(format!("could not encode the ApiVersions answer: {error}")),
+        Err(error) => Response::Close(format!("failed to encode the ApiVersions response: {error}")),
     }
 }
 

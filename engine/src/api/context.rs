@@ -15,7 +15,7 @@ use crate::replica_manager::ReplicaManager;
 use crate::tiered_storage::TieredStorage;
 use sakia_config::Settings;
 
-/// What a request handler can use. There is one context per shard.
+/// The services and state available to a request handler. There is one context per shard.
 pub struct ApiContext {
     pub(super) config: Arc<Settings>,
     pub(super) replicas: Rc<ReplicaManager>,
@@ -28,7 +28,7 @@ pub struct ApiContext {
     pub(super) remote_read_throttle: Rc<RightOfWay>,
     /// Bounds the record bytes in this shard's fetch responses to consumers.
     pub(super) response_memory: Rc<Room>,
-    /// Makes produce requests whose validation takes long pause one at a time.
+    /// Serializes the pauses of produce requests that are slow to validate, which limits their combined CPU share.
     pub(super) long_checks: Rc<Room>,
 }
 

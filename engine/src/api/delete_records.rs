@@ -1,4 +1,6 @@
-//! DeleteRecords: moves the start of partitions forward. Answered when every live replica has done so, as in Kafka.
+//! Handles DeleteRecords, which advances the log start offset of partitions.
+//!
+//! As in Kafka, the response is sent once every live replica has advanced its log start offset.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -19,13 +21,13 @@ use super::{ApiContext, decode, partition_meant, respond, topic_meant};
 use crate::partition::messages::Refusal;
 use crate::replica_manager::messages::ReplicaMessage;
 
-/// How long a client may wait until every live replica has moved its log's start, whatever it asks for.
+/// The upper bound on the request's timeout for all live replicas to advance their log start offsets.
 const DELETE_RECORDS_MAX: Duration = Duration::from_mins(5);
 
-/// Kafka's word for everything that is committed.
+/// The special offset that asks to delete all records below the high watermark.
 const HIGH_WATERMARK: i64 = -1;
 
-/// A deletion that has begun, or why it cannot.
+/// The receiver of a started deletion's low watermark, or the error that prevented the deletion from starting.
 type Deleting = Result<Answer<Result<Offset, Refusal>>, ErrorCode>;
 
 pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
@@ -34,14 +36,14 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
         Err(close) => return close,
     };
     let limit = Duration::from_millis(u64::try_from(body.timeout_ms).unwrap_or(0)).min(DELETE_RECORDS_MAX);
-    // All begin before the first is waited for.
+    // Start all deletions before waiting for any, so that they run concurrently.
     let mut begun: Vec<(String, Vec<(i32, Deleting)>)> = Vec::new();
     let mut named = BTreeSet::new();
     for topic in body.topics {
         let mut rows = Vec::with_capacity(topic.partitions.len());
         for row in &topic.partitions {
             let deleting = match find(&context, &topic.name, row.partition_index) {
-                // Each may wait for minutes.
+                // Reject duplicate partitions, because each entry can hold a delayed operation for minutes.
                 Ok(key) if !named.insert(key) => Err(ErrorCode::InvalidRequest),
                 Ok(key) => begin(&context, key, row.offset, limit).await,
                 Err(code) => Err(code),
@@ -75,7 +77,7 @@ fn find(context: &ApiContext, topic: &str, partition: i32) -> Result<PartitionKe
     partition_meant(&topic, partition)
 }
 
-/// Has the owner shard begin with one partition.
+/// Asks the shard that owns the partition to delete the records before `offset`.
 async fn begin(context: &ApiContext, key: PartitionKey, offset: i64, limit: Duration) -> Deleting {
     let before = match offset {
         HIGH_WATERMARK => None,

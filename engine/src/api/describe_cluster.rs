@@ -1,4 +1,4 @@
-//! DescribeCluster: the brokers and the cluster's id.
+//! Handles DescribeCluster, which returns the cluster id and the brokers.
 
 use std::rc::Rc;
 
@@ -12,7 +12,7 @@ use sakia_protocol::messages::describe_cluster::{
 use super::{ApiContext, decode, metadata, respond};
 
 const OPERATIONS_UNKNOWN: i32 = i32::MIN;
-/// Kafka's endpoint types: 1 brokers, 2 controllers.
+/// Kafka's endpoint type for brokers. Type 2 means controllers.
 const ENDPOINT_BROKERS: i8 = 1;
 
 pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
@@ -23,7 +23,9 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
     if request.api_version >= 1 && body.endpoint_type != ENDPOINT_BROKERS {
         let refused = DescribeClusterResponse {
             error_code: ErrorCode::MismatchedEndpointType.code(),
-            error_message: Some("this listener describes brokers; ask a controller for controllers".to_owned()),
+            error_message: Some(
+                "This is a broker endpoint. Send the request to a controller to describe controllers.".to_owned(),
+            ),
             ..DescribeClusterResponse::default()
         };
         return respond(&request, &refused);

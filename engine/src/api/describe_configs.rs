@@ -1,4 +1,4 @@
-//! DescribeConfigs: settings of topics and brokers, with where each value comes from.
+//! Handles DescribeConfigs, which returns topic and broker configs with the source of each value.
 
 use std::rc::Rc;
 
@@ -12,7 +12,7 @@ use sakia_protocol::messages::describe_configs::{
 
 use super::{ApiContext, decode, each_once, respond};
 
-// Kafka's resource types, sources and value types.
+// Kafka's codes for resource types and config sources.
 const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
 const SOURCE_TOPIC: i8 = 1;
@@ -33,7 +33,7 @@ fn describe(context: &ApiContext, resource: DescribeConfigsResource) -> Describe
     let rows = match resource.resource_type {
         RESOURCE_TOPIC => topic_rows(context, &resource),
         RESOURCE_BROKER => broker_rows(context, &resource),
-        other => Err((ErrorCode::InvalidRequest, format!("resource type {other} has no settings here"))),
+        other => Err((ErrorCode::InvalidRequest, format!("Unsupported resource type {other}."))),
     };
     let (error_code, error_message, configs) = match rows {
         Ok(rows) => (ErrorCode::None, None, rows),
@@ -53,7 +53,7 @@ type Rows = Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, String)>;
 fn topic_rows(context: &ApiContext, resource: &DescribeConfigsResource) -> Rows {
     let name = &resource.resource_name;
     let topic = context.replicas.with_image(|image| image.topic_named(name).cloned());
-    let topic = topic.ok_or_else(|| (ErrorCode::UnknownTopicOrPartition, format!("no topic is named {name}")))?;
+    let topic = topic.ok_or_else(|| (ErrorCode::UnknownTopicOrPartition, format!("Topic {name} does not exist.")))?;
     let settings = context.replicas.metadata().topic_config(&topic);
     let asked = TOPIC.iter().filter(|setting| is_asked(resource, setting.name));
     let used = asked.filter_map(|setting| {
@@ -61,13 +61,13 @@ fn topic_rows(context: &ApiContext, resource: &DescribeConfigsResource) -> Rows 
         let value = settings.text(setting.name)?;
         Some(DescribeConfigsResourceResult { read_only: false, ..result(setting, value, source) })
     });
-    // Tools that set a key want to read it back, also where it has no effect.
+    // Also return topic overrides that Sakia ignores, because tools that set a key expect to read it back.
     let own = topic.configs.iter().filter(|(name, _)| is_asked(resource, name) && find(TOPIC, name).is_none());
     let unused = own.map(|(name, value)| DescribeConfigsResourceResult {
         name: name.clone(),
         value: Some(value.clone()),
         config_source: SOURCE_TOPIC,
-        documentation: Some("No effect here.".to_owned()),
+        documentation: Some("Sakia accepts this config but ignores it.".to_owned()),
         ..DescribeConfigsResourceResult::default()
     });
     Ok(used.chain(unused).collect())
@@ -76,7 +76,10 @@ fn topic_rows(context: &ApiContext, resource: &DescribeConfigsResource) -> Rows 
 fn broker_rows(context: &ApiContext, resource: &DescribeConfigsResource) -> Rows {
     let me = context.config.node_id.to_string();
     if !resource.resource_name.is_empty() && resource.resource_name != me {
-        let message = format!("broker {} is another broker; ask it itself", resource.resource_name);
+        let message = format!(
+            "Cannot describe the configs of broker {} on this broker. Send the request to that broker.",
+            resource.resource_name
+        );
         return Err((ErrorCode::InvalidRequest, message));
     }
     let asked = BROKER.iter().filter(|setting| is_asked(resource, setting.name));
@@ -92,7 +95,7 @@ fn is_asked(resource: &DescribeConfigsResource, name: &str) -> bool {
     resource.configuration_keys.as_ref().is_none_or(|keys| keys.iter().any(|key| key == name))
 }
 
-/// Settings of brokers stand in their files: they cannot be changed here.
+/// Builds a read-only config entry. Broker configs come from the config file and cannot be altered through the API.
 fn result(setting: &Setting, value: String, source: i8) -> DescribeConfigsResourceResult {
     DescribeConfigsResourceResult {
         name: setting.name.to_owned(),

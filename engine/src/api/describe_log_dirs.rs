@@ -1,4 +1,4 @@
-//! DescribeLogDirs: how large the logs of this broker are. Every broker is asked for its own.
+//! Handles DescribeLogDirs, which returns the sizes of this broker's logs. Clients send it to each broker separately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -45,7 +45,7 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
     respond(&request, &DescribeLogDirsResponse { results: vec![folder], ..DescribeLogDirsResponse::default() })
 }
 
-/// Partitions by topic: a request may name very many of a long name.
+/// The requested partitions, grouped by topic so that a long topic name is not copied for each partition.
 type Wanted = BTreeMap<String, BTreeSet<i32>>;
 
 fn by_name(topics: Vec<DescribableLogDirTopic>) -> Wanted {
@@ -56,7 +56,7 @@ fn by_name(topics: Vec<DescribableLogDirTopic>) -> Wanted {
     wanted
 }
 
-/// Of all shards. One that has ended says nothing.
+/// Collects the log sizes from all shards. A shard that has stopped contributes none.
 async fn sizes(context: &ApiContext) -> Vec<LogSize> {
     let mut answers = Vec::new();
     for number in 0..context.replicas.placement.shard_count() {
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_held_once_for_all_its_partitions() {
+    fn topic_name_is_stored_once_for_all_its_partitions() {
         let topic = |partitions| DescribableLogDirTopic { topic: "x".repeat(32_000), partitions };
         let wanted = by_name(vec![topic((0..100).collect()), topic(vec![7, 100])]);
         assert_eq!(wanted.into_values().map(|rows| rows.len()).collect::<Vec<_>>(), [101]);

@@ -1,6 +1,7 @@
-//! DescribeTopicPartitions: who holds what, page by page. What administrators' tools ask for.
+//! Handles DescribeTopicPartitions, which admin tools use to page through partition assignments.
 //!
-//! Metadata also names read replicas among the replicas, for consumers' sake (`metadata`); here stand only brokers that are assigned.
+//! The response lists only assigned replicas. The `metadata` handler differs: it also lists read replicas, so that
+//! consumers can fetch from them.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -18,7 +19,8 @@ use sakia_protocol::messages::describe_topic_partitions::{
 use super::metadata::{INTERNAL_TOPICS, is_alive, live_leader};
 use super::{ApiContext, decode, respond};
 
-/// Partitions in one answer that describes topics (Kafka's default). The rest comes with the next ones.
+/// The maximum number of partitions in one response, which is Kafka's default. The client requests the rest with the
+/// returned cursor.
 const PARTITIONS_PER_PAGE_MAX: usize = 2000;
 
 pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
@@ -30,7 +32,8 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
     respond(&request, &response)
 }
 
-/// As many partitions as were asked for, from the cursor on: topics by name, unknown ones among them.
+/// Builds the page that starts at the request's cursor and holds up to the requested number of partitions. Topics are
+/// sorted by name, including those that do not exist.
 fn page(image: &Image, body: &DescribeTopicPartitionsRequest) -> DescribeTopicPartitionsResponse {
     let mut room = usize::try_from(body.response_partition_limit).unwrap_or(0).clamp(1, PARTITIONS_PER_PAGE_MAX);
     let names: BTreeSet<&str> = match body.topics.is_empty() {
@@ -70,7 +73,7 @@ fn page(image: &Image, body: &DescribeTopicPartitionsRequest) -> DescribeTopicPa
 }
 
 fn cursor(topic: &str, partition: usize) -> Cursor {
-    let partition_index = i32::try_from(partition).expect("partitions of a topic are bounded");
+    let partition_index = i32::try_from(partition).expect("a topic's partition count fits in i32");
     Cursor { topic_name: topic.to_owned(), partition_index }
 }
 
@@ -142,7 +145,7 @@ mod tests {
         image
     }
 
-    /// Topics with their partitions, page after page.
+    /// Follows the cursor to the end and returns the topics and partition indexes of each page.
     fn pages(image: &Image, names: &[&str], limit: i32) -> Vec<Vec<(String, Vec<i32>)>> {
         let topics = names.iter().map(|name| TopicRequest { name: (*name).to_owned() }).collect();
         let mut asked = DescribeTopicPartitionsRequest { topics, response_partition_limit: limit, cursor: None };
@@ -151,7 +154,7 @@ mod tests {
             let answer = page(image, &asked);
             let rows = answer.topics.iter().map(|topic| {
                 let partitions = topic.partitions.iter().map(|row| row.partition_index).collect();
-                (topic.name.clone().expect("it is named"), partitions)
+                (topic.name.clone().expect("every topic in the response has a name"), partitions)
             });
             pages.push(rows.collect());
             asked.cursor = answer.next_cursor;
@@ -162,13 +165,13 @@ mod tests {
     }
 
     #[test]
-    fn every_partition_is_on_one_page_whatever_their_size() {
+    fn every_partition_appears_on_exactly_one_page_for_any_page_size() {
         let image = image(&[("b", 3), ("a", 2), ("c", 1)]);
         let row = |name: &str, partitions: &[i32]| (name.to_owned(), partitions.to_vec());
         assert_eq!(pages(&image, &[], 100), [[row("a", &[0, 1]), row("b", &[0, 1, 2]), row("c", &[0])]]);
         let two = [vec![row("a", &[0, 1])], vec![row("b", &[0, 1])], vec![row("b", &[2]), row("c", &[0])]];
         assert_eq!(pages(&image, &[], 2), two);
-        assert_eq!(pages(&image, &[], 0).len(), 6, "one at a time");
+        assert_eq!(pages(&image, &[], 0).len(), 6, "a limit of 0 returns one partition per page");
         assert_eq!(pages(&image, &["c", "no"], 1), [vec![row("c", &[0])], vec![row("no", &[])]]);
     }
 }

@@ -1,31 +1,31 @@
-//! Where each answer has its error codes, for whoever counts them.
+//! Extracts the error codes from each response type for the request error metrics.
 
 use sakia_network::connection::Notes;
 
-/// Something that holds error codes.
-pub(super) trait Errors {
-    /// Notes them all.
-    fn note(&self, notes: &Notes);
+/// A response, or a part of one, that contains error codes.
+pub(super) trait ErrorCodes {
+    /// Records every error code in the request's statistics.
+    fn record_errors(&self, stats: &Notes);
 }
 
-impl Errors for i16 {
-    fn note(&self, notes: &Notes) {
-        notes.error(*self);
+impl ErrorCodes for i16 {
+    fn record_errors(&self, stats: &Notes) {
+        stats.error(*self);
     }
 }
 
-impl<T: Errors> Errors for Vec<T> {
-    fn note(&self, notes: &Notes) {
-        self.iter().for_each(|row| row.note(notes));
+impl<T: ErrorCodes> ErrorCodes for Vec<T> {
+    fn record_errors(&self, stats: &Notes) {
+        self.iter().for_each(|entry| entry.record_errors(stats));
     }
 }
 
 macro_rules! errors {
     ($($module:ident { $($name:ident: $($field:ident)+;)+ })*) => {
         $($(
-            impl Errors for sakia_protocol::messages::$module::$name {
-                fn note(&self, notes: &Notes) {
-                    $(Errors::note(&self.$field, notes);)+
+            impl ErrorCodes for sakia_protocol::messages::$module::$name {
+                fn record_errors(&self, stats: &Notes) {
+                    $(ErrorCodes::record_errors(&self.$field, stats);)+
                 }
             }
         )+)*

@@ -1,11 +1,11 @@
-//! Fetch: records out, to consumers and to replicas.
+//! Handles Fetch requests from consumers, and passes those from followers to `replica_fetch`.
 //!
-//! Path: frame → `FetchView` (borrowed) → one order per owner shard → waits for enough, or for the deadline → the answer,
-//! whose records are the log's own bytes.
+//! The handler decodes the frame into a borrowed `FetchView` and sends one read request to each shard that owns a
+//! requested partition. It reads again whenever one of the partitions changes, until it has enough bytes or the
+//! deadline passes. The response refers to the log's own buffers, so record bytes are never copied.
 //!
-//! A consumer reads again whenever one of its partitions changes; a replica's fetch is in `replica_fetch`. Fetch sessions
-//! are answered with session id 0 for now: every request of a consumer names all its partitions.
-//! Cost: no copy of record bytes.
+//! Incremental fetch sessions are not supported for consumers. Every response has session id 0, so each request lists
+//! all of its partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -32,31 +32,33 @@ use crate::partition::messages::{
 use crate::placement::ShardId;
 use crate::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
 
-/// Longest wait of a consumer's fetch, whatever it asks for.
+/// The upper bound on a consumer's `max_wait_ms`.
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// Of a shard's part of `CONSUMER_ANSWER_BYTES`, the least: brokers with many shards hold somewhat more.
+/// The minimum share of `CONSUMER_RESPONSE_BYTES` per shard. A broker with many shards can therefore exceed the total.
 pub(super) const CONSUMER_ANSWER_BYTES_PER_SHARD_MIN: usize = 32 << 20;
 
-/// A fetch that gets less than it asked for gets at least this much, or waits.
+/// The smallest memory grant for a fetch that cannot get all it requested. If less is available, the fetch waits.
 const FETCH_SHARE_MIN: usize = 256 << 10;
 const _: () = assert!(FETCH_SHARE_MIN <= CONSUMER_ANSWER_BYTES_PER_SHARD_MIN / 4);
 
-/// Record bytes, over all shards, of answers to consumers that are being read or not yet taken by their clients. Kafka has no
-/// such bound: it sends from the page cache and holds nothing. The less is left, the less a fetch gets; with nothing left it
-/// waits, no longer than the client wants to, and then gets one batch: a healthy client behind slow ones still gets on.
-/// So what is held stays below this and one batch per connection.
+/// The broker-wide memory budget for record bytes in consumer fetch responses that are being read or sent.
+///
+/// Kafka needs no such budget because it sends from the page cache. Grants shrink as the budget runs low. When it is
+/// exhausted, a fetch waits up to its `max_wait_ms` and then returns a single batch, so that slow clients cannot starve
+/// healthy ones. Memory use is therefore bounded by this budget plus one batch per connection.
 pub(super) const CONSUMER_ANSWER_BYTES: usize = 256 << 20;
 
-/// Record bytes in the answer to a consumer, whatever it asks for, and one batch (Kafka's default of `fetch.max.bytes`).
+/// The upper bound on a consumer's `max_bytes`, which is the default of Kafka's broker config `fetch.max.bytes`. A
+/// response can exceed it by one batch.
 const FETCH_BYTES_MAX: usize = 55 << 20;
 
-/// The request, taken apart.
+/// The limits and partitions of a decoded Fetch request.
 pub(super) struct Fetching {
     pub(super) topics: Vec<FetchingTopic>,
-    /// Reads of partitions that exist, in request order.
+    /// The reads of the partitions that exist, in request order.
     pub(super) reads: Vec<PartitionRead>,
-    /// Rows that are answered without a read.
+    /// The error entries of partitions that were rejected without a read.
     pub(super) failed: Vec<FetchPartitionData>,
     pub(super) bytes_max: usize,
     pub(super) bytes_min: usize,
@@ -64,7 +66,8 @@ pub(super) struct Fetching {
     pub(super) isolation: Isolation,
 }
 
-/// One topic of the answer and its rows: number of the read, partition as sent.
+/// One topic of the response. Each partition is a pair of its request index and the partition index that the client
+/// sent.
 pub(super) struct FetchingTopic {
     pub(super) name: String,
     pub(super) id: TopicId,
@@ -75,10 +78,13 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
     Box::pin(async move {
         let mut view = FetchView::new();
         if let Err(error) = view.decode(&request.frame, request.body_start, request.api_version) {
-            return Response::Close(format!("bad Fetch request version {}: {error}", request.api_version));
+            return Response::Close(format!("invalid Fetch request version {}: {error}", request.api_version));
         }
         if view.replica().is_some() && view.trailing() > 0 {
-            return Response::Close(format!("{} bytes follow the last field of a replica's Fetch", view.trailing()));
+            return Response::Close(format!(
+                "invalid Fetch request from a replica: {} trailing bytes",
+                view.trailing()
+            ));
         }
         super::note_trailing(&request, view.trailing());
         let mut fetching = bounds(&view);
@@ -96,7 +102,7 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
     })
 }
 
-/// The request without its partitions.
+/// Returns a plan with the request's limits and no partitions yet.
 fn bounds(view: &FetchView) -> Fetching {
     let wait = Duration::from_millis(u64::try_from(view.max_wait_ms()).unwrap_or(0)).min(FETCH_WAIT_MAX);
     let bytes_max = usize::try_from(view.max_bytes()).unwrap_or(0);
@@ -121,7 +127,8 @@ fn take_apart(context: &ApiContext, view: &FetchView, fetching: &mut Fetching) {
         for partition in topic.partitions {
             let topic = found.as_ref().map_err(|code| *code);
             let key = topic.and_then(|topic| partition_meant(topic, partition.index));
-            // As in Kafka, a partition that is named again has no row of its own: a fetch that waits reads each again and again.
+            // As in Kafka, a duplicate partition gets no entry of its own. Otherwise a delayed fetch would read every
+            // duplicate each time it wakes.
             if key.is_ok_and(|key| !named.insert(key)) {
                 continue;
             }
@@ -145,18 +152,18 @@ fn take_apart(context: &ApiContext, view: &FetchView, fetching: &mut Fetching) {
     }
 }
 
-/// A consumer's fetch: reads until there is enough, an error, or no time left.
+/// Serves a consumer's fetch by reading until `min_bytes` are available, a partition fails or the deadline passes.
 ///
-/// Room for what it may read is taken before each read, and given back when it waits for more: consumers that wait hold none.
-/// Once something of it is in the slow store alone, it waits for that as long as this broker says, and no more for the client's minimum
-/// (KIP-1018).
+/// Response memory is acquired before each read and released before waiting, so an idle consumer holds none. Once a
+/// partition needs a remote read, the broker's remote fetch timeout replaces the client's deadline, and the response is
+/// sent when the remote read completes even if it is below `min_bytes` (KIP-1018).
 async fn consumer(
     context: Rc<ApiContext>,
     request: Request,
     mut fetching: Fetching,
     rack: Option<Arc<str>>,
 ) -> Response {
-    // Only reads of the slow store are charged to somebody.
+    // The client id is needed only to attribute the cost of tiered storage reads.
     let client_id = request.client_id.as_deref().filter(|_| context.has_tiered_storage).map(Arc::from);
     let reader = ConsumerReader { session: request.session, rack, client_id, isolation: fetching.isolation };
     let mut needs_tier = false;
@@ -177,14 +184,16 @@ async fn consumer(
             needs_tier = true;
             fetching.deadline = now() + context.config.tier.fetch_wait_max;
             if expired {
-                // The client would not wait at all: now it does, and is woken.
+                // The client's deadline had passed, so no waiter was registered. Read again to register one under the
+                // new deadline.
                 continue;
             }
         } else if awaits_tier && expired {
             context.metrics.expired_remote_fetches.increment();
         }
         room.settle(bytes);
-        // With less room than it asked for, waiting would not bring it to its minimum.
+        // Waiting cannot help to reach `min_bytes` if the memory grant was too small. A completed remote read is also
+        // returned at once.
         let is_all = is_short || (needs_tier && !awaits_tier);
         if expired || failed || bytes >= fetching.bytes_min || (is_all && bytes > 0) {
             let heat = if results.iter().any(|result| result.status == ReadStatus::FromTieredStorage) {
@@ -205,7 +214,8 @@ async fn consumer(
     }
 }
 
-/// Room for an answer, or none beyond the client's patience: one batch is read even then.
+/// Acquires memory for a response, or returns an empty permit at the deadline. One batch is read even with an empty
+/// permit.
 async fn room(context: &ApiContext, wanted: usize, deadline: Moment) -> Held {
     if wanted == 0 {
         return context.response_memory.beyond();
@@ -282,7 +292,7 @@ pub(super) async fn read_on_shards<T: Send>(
     results
 }
 
-/// Writes the answer. Rows without a result (a shard is stopping) say NOT_LEADER_OR_FOLLOWER.
+/// Encodes the response. A partition without a result, because its shard is stopping, gets `NOT_LEADER_OR_FOLLOWER`.
 pub(super) fn write(
     context: &ApiContext,
     request: &Request,
@@ -291,8 +301,8 @@ pub(super) fn write(
     private: Option<&[u8]>,
 ) -> Response {
     results.extend(fetching.failed.iter().cloned());
-    results.sort_unstable_by_key(|row| row.row);
-    let leaders: Vec<_> = results.iter().filter_map(|row| Some(row.current_leader?.0)).collect();
+    results.sort_unstable_by_key(|result| result.row);
+    let leaders: Vec<_> = results.iter().filter_map(|result| Some(result.current_leader?.0)).collect();
     let addresses = context.replicas.metadata().endpoints(leaders);
     let endpoints: Vec<NodeEndpoint<'_>> = addresses
         .iter()
@@ -300,11 +310,11 @@ pub(super) fn write(
         .collect();
     match write_rows(request, fetching, results, &endpoints, private) {
         Ok(pieces) => Response::Pieces(pieces),
-        Err(error) => Response::Close(format!("could not encode the Fetch answer: {error}")),
+        Err(error) => Response::Close(format!("failed to encode the Fetch response: {error}")),
     }
 }
 
-/// The results come in the order of the topics' rows.
+/// Encodes the topics and partitions of the response. `results` must be sorted by request index.
 fn write_rows(
     request: &Request,
     fetching: &Fetching,

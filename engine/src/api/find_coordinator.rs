@@ -1,4 +1,4 @@
-//! FindCoordinator: which broker a group talks to: the leader of its partition of `__consumer_offsets`.
+//! Handles FindCoordinator. A group's coordinator is the leader of the group's `__consumer_offsets` partition.
 
 use std::rc::Rc;
 
@@ -13,7 +13,7 @@ use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorReq
 use super::{ApiContext, decode, each_once, respond};
 use crate::cluster::messages::ControlMessage;
 
-/// Kafka's key types: 0 group, 1 transaction, 2 share group.
+/// Kafka's coordinator key types are 0 for a group, 1 for a transaction and 2 for a share group.
 const KEY_GROUP: i8 = 0;
 const KEY_TRANSACTION: i8 = 1;
 
@@ -44,17 +44,18 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
 async fn find(context: &ApiContext, key: String, key_type: i8) -> Coordinator {
     match key_type {
         KEY_GROUP => {}
-        // A code that clients try again would keep them waiting for ever.
+        // Return a fatal error, because clients would retry a retriable one forever.
         KEY_TRANSACTION => {
-            return refused(key, ErrorCode::TransactionalIdAuthorizationFailed, "transactions do not exist here yet");
+            return refused(key, ErrorCode::TransactionalIdAuthorizationFailed, "Transactions are not supported.");
         }
-        _ => return refused(key, ErrorCode::InvalidRequest, "only groups have coordinators here so far"),
+        _ => return refused(key, ErrorCode::InvalidRequest, "Only group coordinators are supported."),
     }
     if key.is_empty() {
-        return refused(key, ErrorCode::InvalidGroupId, "a group has a name");
+        return refused(key, ErrorCode::InvalidGroupId, "The group id must not be empty.");
     }
     let Some(partition) = offsets_partition(context, &key).await else {
-        let why = "there is no offsets topic yet; if none comes: are there as many brokers as offsets.topic.replication.factor says?";
+        let why = "The offsets topic does not exist yet. If this persists, check that there are at least \
+             offsets.topic.replication.factor brokers.";
         return refused(key, ErrorCode::CoordinatorNotAvailable, why);
     };
     let leader = context.replicas.metadata().leader_of(&partition).map(|(leader, _)| leader);
@@ -68,7 +69,7 @@ async fn find(context: &ApiContext, key: String, key_type: i8) -> Coordinator {
             error_code: ErrorCode::None.code(),
             error_message: None,
         },
-        None => refused(key, ErrorCode::CoordinatorNotAvailable, "its partition has no leader at present"),
+        None => refused(key, ErrorCode::CoordinatorNotAvailable, "The group's offsets partition has no leader."),
     }
 }
 
@@ -83,7 +84,8 @@ fn refused(key: String, code: ErrorCode, why: &str) -> Coordinator {
     }
 }
 
-/// The partition of `__consumer_offsets` that a group lives in; the topic is created if it is not there.
+/// Returns the `__consumer_offsets` partition that stores a group, creating the topic if it does not exist. Returns
+/// `None` if the topic is not available yet.
 pub(super) async fn offsets_partition(context: &ApiContext, group: &str) -> Option<PartitionKey> {
     let look = || {
         context.replicas.with_image(|image| {

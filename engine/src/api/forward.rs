@@ -1,7 +1,7 @@
-//! Requests that the controller decides: sent to it as they were received, answered as it answers.
+//! Forwards admin requests to the controller and relays its responses, both unchanged.
 //!
-//! Invariant: every one is answered before its client gives it up. Without a controller the answer is REQUEST_TIMED_OUT for each
-//! topic, as from a Kafka broker: what was asked for may be done or not.
+//! Every request gets a response before the client's timeout. If no controller responds, each entry gets
+//! `REQUEST_TIMED_OUT`, as from a Kafka broker, and the operation may or may not have been applied.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -28,31 +28,43 @@ use sakia_protocol::messages::incremental_alter_configs::{
 use super::{ApiContext, decode, respond};
 use crate::cluster::messages::ControlMessage;
 
-/// How long it may take if the client allows less: a change of the active controller passes meanwhile.
+/// The minimum time to wait for the controller, even if the client's timeout is shorter. It covers a controller
+/// failover.
 const FORWARD_MIN: Duration = Duration::from_secs(1);
 
-/// How long a forwarded request may take, unanswered attempts to reach the controller included.
+/// The maximum time to wait for the controller, including failed attempts to reach it.
 const FORWARD_MAX: Duration = Duration::from_secs(30);
 
-/// Bytes of a request that is forwarded. A larger one closes its connection: its answer, which names and explains what was
-/// asked for, might break the connection to the controller that all of a broker's requests share (`ADMIN_ANSWER_BYTES_MAX`).
-/// So does one for more rows than a cluster has partitions: a byte may ask for a row, and each has a sentence.
-/// MirrorMaker sends every setting of all its topics at once: some 11 MB for 10,000 topics.
+/// The maximum size of a forwarded request. A larger request closes the client's connection.
+///
+/// The response repeats each requested name with an error message, so it could exceed the controller's response size
+/// limit and break the controller connection that all requests of this broker share. For the same reason, a request is
+/// rejected if it has more entries than a cluster can have partitions: a one-byte entry can produce a whole error
+/// message.
+///
+/// The limit accommodates MirrorMaker, which sends all configs of all its topics at once: about 11 MB for 10,000
+/// topics.
 const FORWARDED_BYTES_MAX: usize = 16 << 20;
 
-/// What a client is told if no controller answered.
-const TIMED_OUT: &str = "no controller answered in time";
+/// The error message that the client gets if no controller responds.
+const TIMED_OUT: &str = "Timed out waiting for a response from the controller.";
 
 pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
     if request.frame.len() > FORWARDED_BYTES_MAX {
-        return Response::Close(format!("{} request is too large for the controller", request.api_key.name()));
+        return Response::Close(format!(
+            "{} request is too large to forward to the controller",
+            request.api_key.name()
+        ));
     }
     let unanswered = match Unanswered::new(&request) {
         Ok(unanswered) => unanswered,
         Err(refused) => return refused,
     };
     if unanswered.rows() > CLUSTER_PARTITIONS_MAX {
-        return Response::Close(format!("{} request names more than a cluster can have", request.api_key.name()));
+        return Response::Close(format!(
+            "{} request has more entries than a cluster can have partitions",
+            request.api_key.name()
+        ));
     }
     let limit = unanswered.limit();
     let (reply, answer) = oneshot();
@@ -67,7 +79,7 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
     }
 }
 
-/// A request, kept in case it is not answered.
+/// A decoded copy of a forwarded request, which is kept to build the timeout response.
 enum Unanswered {
     CreateTopics(CreateTopicsRequest),
     DeleteTopics(DeleteTopicsRequest),
@@ -86,11 +98,11 @@ impl Unanswered {
             ApiKey::DescribeQuorum => Ok(Self::DescribeQuorum(decode(request)?)),
             ApiKey::ElectLeaders => Ok(Self::ElectLeaders(decode(request)?)),
             ApiKey::IncrementalAlterConfigs => Ok(Self::IncrementalAlterConfigs(decode(request)?)),
-            other => Err(Response::Close(format!("{} is not forwarded", other.name()))),
+            other => Err(Response::Close(format!("{} requests cannot be forwarded to the controller", other.name()))),
         }
     }
 
-    /// Rows of the answer.
+    /// Returns the number of entries that the response will have.
     fn rows(&self) -> usize {
         match self {
             Self::CreateTopics(request) => request.topics.len(),
@@ -104,18 +116,18 @@ impl Unanswered {
         }
     }
 
-    /// How long the controller is waited for: a little less than the client waits.
+    /// Returns how long to wait for the controller, which is slightly less than the client's timeout.
     fn limit(&self) -> Duration {
         let asked = match self {
             Self::CreateTopics(request) => request.timeout_ms,
             Self::DeleteTopics(request) => request.timeout_ms,
             Self::CreatePartitions(request) => request.timeout_ms,
             Self::ElectLeaders(request) => request.timeout_ms,
-            // They name no limit; clients wait 30 s unless they are told otherwise.
+            // These requests have no timeout field. Clients wait 30 seconds by default.
             Self::IncrementalAlterConfigs(_) | Self::DescribeQuorum(_) => 30_000,
         };
         let asked = Duration::from_millis(u64::try_from(asked).unwrap_or(0));
-        // Some clients send 0 and wait by a limit of their own.
+        // The lower bound is needed because some clients send 0 and apply a timeout of their own.
         (asked - (asked / 10).min(Duration::from_secs(1))).clamp(FORWARD_MIN, FORWARD_MAX)
     }
 

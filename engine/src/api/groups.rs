@@ -1,7 +1,7 @@
-//! Requests of groups: each goes to the shard that owns the group's partition of `__consumer_offsets`.
+//! Handles consumer group requests by routing each to the shard that owns the group's `__consumer_offsets` partition.
 //!
-//! JoinGroup, SyncGroup, Heartbeat, LeaveGroup, OffsetCommit, OffsetFetch, OffsetDelete, DescribeGroups, ListGroups,
-//! DeleteGroups.
+//! The requests are JoinGroup, SyncGroup, Heartbeat, LeaveGroup, OffsetCommit, OffsetFetch, OffsetDelete,
+//! DescribeGroups, ListGroups and DeleteGroups.
 
 use std::rc::Rc;
 
@@ -34,7 +34,7 @@ use super::find_coordinator::offsets_partition;
 use super::{ApiContext, decode, each_once, respond};
 use crate::coordinators::CoordinatorRequest;
 
-/// Starts a group request. Requests of one connection reach their coordinator in order.
+/// Starts a group request. Requests from one connection reach their coordinator in order.
 pub(super) async fn start(context: Rc<ApiContext>, request: Request) -> LocalFuture<Response> {
     Box::pin(answer(context, request))
 }
@@ -54,7 +54,7 @@ async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
         ApiKey::ListGroups => return list(context, request).await,
         ApiKey::DeleteGroups => return delete(context, request).await,
         ApiKey::OffsetDelete => decode::<OffsetDeleteRequest>(&request).map(GroupBody::DeleteOffsets),
-        other => return Response::Close(format!("{} is not served here", other.name())),
+        other => return Response::Close(format!("{} requests are not supported", other.name())),
     };
     let body = match body {
         Ok(body) => body,
@@ -66,11 +66,11 @@ async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
         GroupAnswer::Heartbeat(body) => respond(&request, &body),
         GroupAnswer::Leave(body) => respond(&request, &body),
         GroupAnswer::DeleteOffsets(body) => respond(&request, &body),
-        _ => Response::Close("a coordinator answered another question".to_owned()),
+        _ => Response::Close("the group coordinator returned a response of the wrong type".to_owned()),
     }
 }
 
-/// Asks the coordinator of a group.
+/// Validates the group id, sends the request to the group's coordinator and waits for the response.
 async fn ask(context: &ApiContext, request: &Request, body: GroupBody) -> GroupAnswer {
     let group = body.group_id().unwrap_or_default().to_owned();
     if !is_name(&body, &group) {
@@ -82,7 +82,8 @@ async fn ask(context: &ApiContext, request: &Request, body: GroupBody) -> GroupA
     }
 }
 
-/// Whether a group may be called so. Commits and fetches of offsets work for the group with the empty name, as in Kafka.
+/// Returns whether `group` is a valid group id for this request. As in Kafka, the empty id is allowed for committing
+/// offsets, fetching offsets and describing a group.
 fn is_name(body: &GroupBody, group: &str) -> bool {
     let allows_empty = matches!(body, GroupBody::Commit(_) | GroupBody::FetchOffsets(_) | GroupBody::Describe { .. });
     group.len() <= GROUP_ID_BYTES_MAX && (allows_empty || !group.is_empty())
@@ -113,17 +114,20 @@ async fn commit(context: Rc<ApiContext>, request: Request) -> Response {
     };
     let unknown = context.replicas.with_image(|image| take_unknown(image, &mut body));
     let GroupAnswer::Commit(mut response) = ask(&context, &request, GroupBody::Commit(body)).await else {
-        return Response::Close("a coordinator answered another question".to_owned());
+        return Response::Close("the group coordinator returned a response of the wrong type".to_owned());
     };
-    // A coordinator answers topic by topic. Some clients believe the last row of a topic alone, so there is one of each.
+    // The coordinator preserves the order of topics. Merge the errors into its entries, because some clients read only
+    // the last entry of a topic that appears twice.
     for (topic, unknown) in response.topics.iter_mut().zip(unknown) {
         topic.partitions.extend(unknown);
     }
     respond(&request, &response)
 }
 
-/// Takes partitions out of a commit that do not exist, and gives their rows of the answer for each of its topics. A consumer that outlives its
-/// topic would else leave an offset behind from which its group reads the next topic of that name. Pure.
+/// Removes nonexistent partitions from a commit and returns their error entries, one list per topic of the request.
+///
+/// Otherwise a consumer that outlives its topic could commit an offset that its group would later apply to a new topic
+/// with the same name.
 fn take_unknown(image: &Image, request: &mut OffsetCommitRequest) -> Vec<Vec<OffsetCommitResponsePartition>> {
     let error_code = ErrorCode::UnknownTopicOrPartition.code();
     let refused = |row: OffsetCommitRequestPartition| OffsetCommitResponsePartition {
@@ -173,7 +177,7 @@ async fn delete(context: Rc<ApiContext>, request: Request) -> Response {
     respond(&request, &DeleteGroupsResponse { results, ..DeleteGroupsResponse::default() })
 }
 
-/// Every coordinator of this broker is asked; clients ask every broker.
+/// Handles ListGroups by querying every coordinator on this broker. Clients send the request to every broker.
 async fn list(context: Rc<ApiContext>, request: Request) -> Response {
     let body: ListGroupsRequest = match decode(&request) {
         Ok(body) => body,
@@ -201,7 +205,8 @@ async fn list(context: Rc<ApiContext>, request: Request) -> Response {
     respond(&request, &response)
 }
 
-/// Version 8 asks for several groups; before that one group stands at the top level.
+/// Handles OffsetFetch. Since version 8 a request lists several groups, and earlier versions have one group in the
+/// top-level fields.
 async fn offset_fetch(context: Rc<ApiContext>, request: Request) -> Response {
     let body: OffsetFetchRequest = match decode(&request) {
         Ok(body) => body,
@@ -243,7 +248,7 @@ async fn fetch_one(
     }
 }
 
-/// The answer before version 8.
+/// Converts one group's result to the response format used before version 8.
 fn single(group: OffsetFetchResponseGroup) -> OffsetFetchResponse {
     let topics = group.topics.into_iter().map(|topic| OffsetFetchResponseTopic {
         name: topic.name,
@@ -274,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_would_stand_in_a_million_records_is_short() {
+    fn group_id_length_is_limited() {
         let (commit, delete) =
             (GroupBody::Commit(OffsetCommitRequest::default()), GroupBody::Delete { group_id: String::new() });
         assert!(is_name(&commit, "") && !is_name(&delete, ""));
@@ -284,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn commits_for_partitions_that_do_not_exist_are_refused_and_the_others_go_on() {
+    fn commit_rejects_unknown_partitions_and_keeps_the_others() {
         let partition = PartitionImage {
             replicas: Vec::new(),
             isr: Vec::new(),
@@ -317,6 +322,6 @@ mod tests {
             rows.into_iter().map(|row| (row.partition_index, row.error_code)).collect()
         };
         let unknown: Vec<_> = unknown.into_iter().map(refused).collect();
-        assert_eq!(unknown, [vec![(-1, 3), (2, 3)], vec![(0, 3)]], "a list for each topic, in their order");
+        assert_eq!(unknown, [vec![(-1, 3), (2, 3)], vec![(0, 3)]], "expected one list per topic, in request order");
     }
 }

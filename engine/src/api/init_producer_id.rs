@@ -1,4 +1,4 @@
-//! InitProducerId: identities for idempotent producers. Transactions do not exist yet.
+//! Handles InitProducerId, which assigns producer ids to idempotent producers. Transactions are not supported.
 
 use std::rc::Rc;
 
@@ -16,7 +16,7 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
         Err(close) => return close,
     };
     let response = if body.transactional_id.is_some() {
-        // A code that clients try again would keep them waiting for ever.
+        // Return a fatal error, because clients would retry a retriable one forever.
         refused(ErrorCode::TransactionalIdAuthorizationFailed)
     } else {
         match producer_id(&context).await {

@@ -1,4 +1,4 @@
-//! ListOffsets: the offset for a timestamp, or for one of Kafka's special values.
+//! Handles ListOffsets, which looks up an offset by timestamp or by one of Kafka's special timestamp values.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -18,11 +18,11 @@ use sakia_protocol::messages::list_offsets::{
 use super::{ApiContext, decode, respond};
 use crate::partition::messages::{LogAnswer, Question, TierSearch};
 
-/// Partitions of one topic in a ListOffsets request that are asked at once. At the bound the next one waits for the first: a request may name
-/// millions, and each is a task.
+/// The maximum number of a topic's partitions that one request queries concurrently. Each query is a task, and a
+/// request can list millions of partitions. At the limit, the next query waits for the oldest one.
 const OFFSETS_ASKED_MAX: usize = 1000;
 
-/// Smallest special timestamp that a version knows.
+/// Returns the lowest special timestamp value that a request version supports.
 fn smallest_special(version: i16) -> i64 {
     match version {
         ..7 => EARLIEST,
@@ -55,21 +55,21 @@ pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Respons
         let asking = topic.partitions.into_iter().map(|partition| {
             let index = PartitionIndex::from_wire(partition.partition_index);
             let key = topic_id.zip(index).map(|(topic_id, partition)| PartitionKey { topic_id, partition });
-            // As in Kafka: each may be a search through the log.
+            // As in Kafka, reject duplicate partitions. Each entry can cause a search through the log.
             let key = match key {
                 Some(key) if !named.insert(key) => Err(ErrorCode::InvalidRequest),
                 key => key.ok_or(ErrorCode::UnknownTopicOrPartition),
             };
             row(context.clone(), key, partition, asked.clone())
         });
-        // Many at once: those whose records are in the slow store wait for it.
+        // Query the partitions concurrently, because a lookup in tiered storage is slow.
         let partitions = together(asking, OFFSETS_ASKED_MAX).await;
         response.topics.push(ListOffsetsTopicResponse { name: topic.name, partitions });
     }
     respond(&request, &response)
 }
 
-/// Runs futures, at most so many at once, and gives what comes of them in their order.
+/// Runs the futures with bounded concurrency and returns their outputs in input order.
 async fn together<F>(futures: impl Iterator<Item = F>, at_once: usize) -> Vec<F::Output>
 where
     F: Future + 'static,
@@ -90,7 +90,7 @@ where
     outputs
 }
 
-/// What all rows of a request share.
+/// The parameters that apply to all partitions of a request.
 #[derive(Clone)]
 struct Asked {
     version: i16,
@@ -113,7 +113,7 @@ async fn row(
         return error_row(&wanted, ErrorCode::UnsupportedVersion);
     }
     let question = match wanted.timestamp {
-        // The latest offset of a replica is the end of the log, whatever is committed.
+        // For a replica, the latest offset is the log end offset rather than the high watermark.
         LATEST if asked.replica.is_some() => Question::End,
         timestamp => Question::OffsetFor { timestamp, isolation: asked.isolation, search: asked.search },
     };
@@ -127,7 +127,7 @@ async fn row(
             leader_epoch: LeaderEpoch::to_wire(epoch),
         },
         LogAnswer::Refused(refusal) => error_row(&wanted, refusal.code),
-        LogAnswer::Epoch(_) => unreachable!("a question about an offset is answered with an offset"),
+        LogAnswer::Epoch(_) => unreachable!("an offset query returned an epoch result"),
     }
 }
 
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_many_partitions_some_are_asked_at_once_and_answered_in_order() {
+    fn run_concurrently_bounds_concurrency_and_preserves_order() {
         let world = World::new(1);
         let machine = world.machine("broker");
         let asking = async {

@@ -1,7 +1,8 @@
-//! Metadata: brokers, topics, partitions and who leads them, from the shard's own image.
+//! Handles Metadata, which returns brokers, topics and partition leaders from the shard's metadata image.
 //!
-//! Read replicas stand among the replicas in sync of what they copy: Java's consumers go to nobody else, whomever the leader names. That
-//! is for consumers; administrators' tools ask `describe_topic_partitions`.
+//! Read replicas are listed in the replicas and the ISR of the partitions that they replicate, because the Java
+//! consumer ignores a preferred read replica that is not listed there. Admin tools get the real assignment from
+//! `describe_topic_partitions`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -22,10 +23,10 @@ use super::{ApiContext, decode, each_once, respond};
 use crate::cluster::messages::ControlMessage;
 use crate::partition::is_copied;
 
-/// "Not asked for" in the fields of authorized operations.
+/// The value of an authorized operations field that was not requested.
 const OPERATIONS_UNKNOWN: i32 = i32::MIN;
 
-/// Topics that are the broker's own. Clients see them marked and may not write to them.
+/// The topics that only brokers may write to. Metadata responses mark them as internal.
 pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, WAL_METADATA_TOPIC];
 
 pub(super) async fn answer(context: Rc<ApiContext>, request: Request) -> Response {
@@ -60,7 +61,8 @@ enum Wanted {
     Listed(Vec<MetadataRequestTopic>),
 }
 
-/// Version 0 has no null: its empty list means all topics. Later an empty list means none.
+/// Interprets the request's topic list. In version 0, which has no null list, an empty list means all topics. In later
+/// versions it means none.
 fn wanted(topics: Option<Vec<MetadataRequestTopic>>, version: i16) -> Wanted {
     match topics {
         None => Wanted::All,
@@ -69,7 +71,8 @@ fn wanted(topics: Option<Vec<MetadataRequestTopic>>, version: i16) -> Wanted {
     }
 }
 
-/// Asks the controller for topics that are named and do not exist; gives the error of each that could not be made.
+/// Asks the controller to auto-create the requested topics that do not exist. Returns the error of each topic that
+/// could not be created.
 async fn create_missing(context: &ApiContext, topics: &[MetadataRequestTopic]) -> BTreeMap<String, ErrorCode> {
     if !context.config.auto_create {
         return BTreeMap::new();
@@ -156,12 +159,12 @@ pub(super) fn is_alive(image: &Image, id: &BrokerId) -> bool {
     image.brokers.get(id).is_some_and(|broker| !broker.is_fenced())
 }
 
-/// Who leads a partition, if clients can reach it.
+/// Returns the leader of a partition, unless it is fenced or not registered.
 pub(super) fn live_leader(image: &Image, partition: &PartitionImage) -> Option<BrokerId> {
     partition.leader.filter(|leader| is_alive(image, leader))
 }
 
-/// Brokers that clients may connect to: fenced ones are left out, as in Kafka.
+/// Returns the brokers that clients can connect to. As in Kafka, fenced brokers are omitted.
 fn brokers(image: &Image) -> Vec<MetadataResponseBroker> {
     let live = image.brokers.iter().filter(|(_, broker)| broker.standing != Standing::Fenced);
     live.filter_map(|(id, broker)| {
@@ -176,7 +179,8 @@ fn brokers(image: &Image) -> Vec<MetadataResponseBroker> {
     .collect()
 }
 
-/// Clients send admin requests to "the controller": a live broker, which forwards them, as in KRaft.
+/// Returns the broker id to advertise as the controller. As in KRaft, this is a live broker, which forwards admin
+/// requests to the real controller.
 pub(super) fn controller(context: &ApiContext, image: &Image) -> i32 {
     let me = context.config.node_id;
     let live = |id: &BrokerId| image.brokers.get(id).is_some_and(|b| b.standing == Standing::Active);

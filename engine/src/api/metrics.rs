@@ -18,22 +18,23 @@ const PHASES: [(&str, &str, &str); 4] = [
     (
         "kafka_network_requestmetrics_localtimems",
         "kafka.network:type=RequestMetrics,name=LocalTimeMs,request=*",
-        "Time that this broker worked on requests, in milliseconds.",
+        "Time spent processing requests on this broker, in milliseconds.",
     ),
     (
         "kafka_network_requestmetrics_remotetimems",
         "kafka.network:type=RequestMetrics,name=RemoteTimeMs,request=*",
-        "Time that requests waited for others, in milliseconds: replicas, the bucket, new records, the slow store, a group, the controller.",
+        "Time that requests waited for replicas, new records, an object store, a group or the controller, in \
+             milliseconds.",
     ),
     (
         "kafka_network_requestmetrics_responsequeuetimems",
         "kafka.network:type=RequestMetrics,name=ResponseQueueTimeMs,request=*",
-        "Time that requests waited for the answers to earlier ones of their connections, in milliseconds.",
+        "Time that responses waited for earlier responses on the same connection, in milliseconds.",
     ),
     (
         "kafka_network_requestmetrics_responsesendtimems",
         "kafka.network:type=RequestMetrics,name=ResponseSendTimeMs,request=*",
-        "Time that it took to send answers, in milliseconds.",
+        "Time spent sending responses, in milliseconds.",
     ),
 ];
 
@@ -41,17 +42,17 @@ const PHASES: [(&str, &str, &str); 4] = [
 pub struct ApiMetrics {
     pub(super) requests: RequestFamilies,
     pub sockets: SocketCounters,
-    /// Connections that were closed because of an invalid request.
+    /// Counts the connections that were closed because of an invalid request.
     pub(super) bad_connections: Counter,
-    /// Responses that are waiting for an earlier response on their connection, by shard.
+    /// The number of responses that are waiting for an earlier response on their connection, by shard.
     pub(super) response_queue_size: Gauges,
-    /// Fetches that are waiting for new records.
+    /// The number of fetches that are waiting for new records.
     pub(super) delayed_fetches: Gauge,
-    /// Fetches that are waiting for records from an object store.
+    /// The number of fetches that are waiting for records from an object store.
     pub(super) delayed_remote_fetches: Gauge,
-    /// Fetches that timed out while they waited for records from an object store.
+    /// Counts the fetches that timed out while they waited for records from an object store.
     pub(super) expired_remote_fetches: Counter,
-    /// Bytes of fetch responses to followers, excluding records.
+    /// Counts the bytes of fetch responses to followers, excluding records.
     pub(super) replication_control_bytes_out: Counter,
     /// Counts the traffic with followers in other zones.
     pub(super) cost: BillCounters,
@@ -64,13 +65,16 @@ impl ApiMetrics {
         let counter = |name, help| registry.counters(Description::new(name, help)).with(&[]);
         let queue = Description::new(
             "kafka_network_requestchannel_responsequeuesize",
-            "Requests that were begun and whose answers wait for earlier ones of their connections.",
+            "Started requests whose responses are queued behind earlier responses on the same connection.",
         );
         let queue = queue.labels(&["shard"]).kafka("kafka.network:type=RequestChannel,name=ResponseQueueSize");
         Self {
             requests: RequestFamilies::new(registry),
             sockets: SocketCounters::new(registry),
-            bad_connections: counter("sakia_bad_connections_total", "Connections closed because of what they sent."),
+            bad_connections: counter(
+                "sakia_bad_connections_total",
+                "Connections closed because of an invalid request.",
+            ),
             response_queue_size: registry.gauges(queue),
             delayed_fetches: purgatory_size(registry, "Fetch"),
             delayed_remote_fetches: purgatory_size(registry, "RemoteFetch"),
@@ -97,7 +101,7 @@ pub(super) struct RequestFamilies {
     phase_micros: [Histograms; 4],
 }
 
-/// Returns the series of one request type.
+/// The metric series of one request type.
 pub(super) struct RequestMetrics {
     name: &'static str,
     requests: Counter,
@@ -110,22 +114,27 @@ impl RequestFamilies {
     #[must_use]
     pub fn new(registry: &Registry) -> Self {
         let total_micros = registry.histograms(
-            Description::new("kafka_network_requestmetrics_totaltime_seconds", "Time of requests.")
-                .labels(&["request"])
-                .unit(Unit::Millionth),
+            Description::new(
+                "kafka_network_requestmetrics_totaltime_seconds",
+                "Total time to serve requests, in seconds.",
+            )
+            .labels(&["request"])
+            .unit(Unit::Millionth),
             LATENCY_MICROS,
         );
-        let totaltimems =
-            Description::new("kafka_network_requestmetrics_totaltimems", "Time of requests, in milliseconds.")
-                .kafka("kafka.network:type=RequestMetrics,name=TotalTimeMs,request=*");
+        let totaltimems = Description::new(
+            "kafka_network_requestmetrics_totaltimems",
+            "Total time to serve requests, in milliseconds.",
+        )
+        .kafka("kafka.network:type=RequestMetrics,name=TotalTimeMs,request=*");
         registry.summaries(totaltimems.unit(Unit::Thousandth), &total_micros);
         let requests = Description::new(
             "kafka_network_requestmetrics_requests_total",
-            "Requests. Each `Fetch` is also a `FetchConsumer` or a `FetchFollower`, and so are its times.",
+            "Requests served. Each `Fetch` is also counted and timed as `FetchConsumer` or `FetchFollower`.",
         );
         let errors = Description::new(
             "kafka_network_requestmetrics_errors_total",
-            "Errors in answers, by Kafka's names for them; those of the controller are not among them.",
+            "Errors in responses, by Kafka error name. Responses relayed from the controller are not counted.",
         );
         Self {
             requests: registry.counters(
@@ -146,7 +155,7 @@ impl RequestFamilies {
         }
     }
 
-    /// The series of one request.
+    /// Returns the series of the request type called `name`.
     #[must_use]
     pub fn of(&self, name: &'static str) -> RequestMetrics {
         RequestMetrics {

@@ -1,9 +1,10 @@
-//! Kafka's requests, one file each, by Kafka's names.
+//! The handlers of Kafka requests, in modules that are named after the requests.
 //!
-//! Path: from `connection` to the owner shards and back. A request is decoded here, its wire numbers become typed
-//! values, its parts go to the shards that own them, and the answer is put together again.
+//! A handler decodes a request from the network layer, converts its wire values to typed ones, sends each partition's
+//! part to the shard that owns it, and assembles the response.
 //!
-//! Invariant: what `SUPPORTED` says is what `start` serves: every version in a range gets a whole answer.
+//! `SUPPORTED` and `start` must agree: every advertised version of every API is fully handled, apart from the old
+//! Produce versions noted at `SUPPORTED`.
 
 mod api_versions;
 mod context;
@@ -44,13 +45,14 @@ use sakia_replication::fetch_table::FetchTable;
 use tracing::debug;
 
 use crate::api::metrics::RequestMetrics;
-use errors::Errors;
+use errors::ErrorCodes;
 
 pub use context::ApiContext;
 
-/// Requests of the client listener with the versions we serve. Source: kafka-apis (docs/SOURCES.md).
+/// The APIs of the client listener with their minimum and maximum versions. Source: kafka-apis (docs/SOURCES.md).
 ///
-/// Produce is listed from 0 although versions below 3 are refused: old librdkafka turns compression off otherwise.
+/// Produce is advertised from version 0 although versions below 3 are rejected, because old librdkafka releases disable
+/// compression otherwise.
 pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::Produce, 0, 13),
     (ApiKey::Fetch, 4, 18),
@@ -83,26 +85,27 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::DescribeTopicPartitions, 0, 0),
 ];
 
-/// The API of a broker's client listener, on one shard.
+/// Dispatches the requests of one shard's client connections to their handlers and records request metrics.
 pub struct BrokerApi {
     context: Rc<ApiContext>,
-    /// In the order of `SUPPORTED`; last whatever else was asked. Handles are kept: counting takes no lock.
+    /// The metrics of each API in the order of `SUPPORTED`, followed by one entry for all other API keys. The handles
+    /// are cached so that recording takes no lock.
     counters: Vec<RequestMetrics>,
-    /// Fetches once more: those of consumers, and those of replicas.
+    /// The `FetchConsumer` and `FetchFollower` metrics, which are recorded in addition to those of `Fetch`.
     fetches: [RequestMetrics; 2],
-    /// Answers of this shard that wait for their turn.
-    in_line: Gauge,
+    /// The number of responses on this shard that are queued behind earlier responses.
+    queued_responses: Gauge,
 }
 
 impl BrokerApi {
-    /// The API over a shard.
+    /// Creates the dispatcher for one shard.
     #[must_use]
     pub fn new(context: Rc<ApiContext>) -> Rc<Self> {
         let names = SUPPORTED.iter().map(|(key, ..)| key.name()).chain(["other"]);
         let counters = names.map(|name| context.metrics.requests.of(name)).collect();
         let fetches = ["FetchConsumer", "FetchFollower"].map(|name| context.metrics.requests.of(name));
-        let in_line = context.metrics.response_queue_size.with(&[&context.replicas.id.index().to_string()]);
-        Rc::new(Self { context, counters, fetches, in_line })
+        let queued_responses = context.metrics.response_queue_size.with(&[&context.replicas.id.index().to_string()]);
+        Rc::new(Self { context, counters, fetches, queued_responses })
     }
 }
 
@@ -129,7 +132,7 @@ impl Dispatch for BrokerApi {
     }
 
     fn in_line(&self) -> Option<Waits> {
-        Some(Waits::new(&self.in_line))
+        Some(Waits::new(&self.queued_responses))
     }
 
     fn refused(&self) {
@@ -169,35 +172,37 @@ fn ready(response: Response) -> LocalFuture<Response> {
 }
 
 fn unsupported(request: &Request) -> Response {
-    Response::Close(format!("{} version {} is not served here", request.api_key.name(), request.api_version))
+    Response::Close(format!("{} version {} is not supported", request.api_key.name(), request.api_version))
 }
 
-/// Decodes a body; a body that does not parse closes the connection, as in Kafka.
+/// Decodes the request body. As in Kafka, a malformed body closes the connection.
 fn decode<T: Decode>(request: &Request) -> Result<T, Response> {
     let decoded = decode_leading(&request.body(), request.api_version);
     let (body, trailing) = decoded.map_err(|error| {
-        Response::Close(format!("bad {} request version {}: {error}", request.api_key.name(), request.api_version))
+        Response::Close(format!("invalid {} request version {}: {error}", request.api_key.name(), request.api_version))
     })?;
     note_trailing(request, trailing);
     Ok(body)
 }
 
-/// Bytes behind the last field of a client's request are ignored, as in Kafka; some librdkafka sends them.
+/// Logs any bytes after the last field of a client's request. Kafka ignores them, and some librdkafka releases send
+/// them.
 fn note_trailing(request: &Request, bytes: usize) {
     if bytes > 0 {
         let (name, version) = (request.api_key.name(), request.api_version);
-        debug!(peer = %request.peer, bytes, "bytes behind the last field of a {name} request version {version} are ignored");
+        debug!(peer = %request.peer, bytes, "ignoring trailing bytes in {name} request version {version}");
     }
 }
 
-/// Leaves out what a request names again: a name of a few bytes may be answered with megabytes.
+/// Removes duplicate entries from a request, keeping the first. Otherwise a small request could cause a huge response,
+/// because one short name can produce megabytes.
 fn each_once<T, K: Ord>(mut items: Vec<T>, name: impl Fn(&T) -> K) -> Vec<T> {
     let mut named = BTreeSet::new();
     items.retain(|item| named.insert(name(item)));
     items
 }
 
-/// The topic that a request means.
+/// Looks up a topic by the name or id in a request.
 fn topic_meant(context: &ApiContext, topic: TopicRef<'_>) -> Result<Arc<TopicImage>, ErrorCode> {
     context.replicas.with_image(|image| match topic {
         TopicRef::Name(name) => image.topic_named(name).cloned().ok_or(ErrorCode::UnknownTopicOrPartition),
@@ -205,14 +210,14 @@ fn topic_meant(context: &ApiContext, topic: TopicRef<'_>) -> Result<Arc<TopicIma
     })
 }
 
-/// The partition of a topic that a request means.
+/// Checks that a partition index from a request exists in the topic.
 fn partition_meant(topic: &TopicImage, index: i32) -> Result<PartitionKey, ErrorCode> {
     let partition = PartitionIndex::from_wire(index).filter(|partition| partition.index() < topic.partitions.len());
     let partition = partition.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     Ok(PartitionKey { topic_id: topic.id, partition })
 }
 
-/// What the answer calls a topic: its name or its id, as the request did.
+/// Returns the topic name and id for the response. Only the one that the request used is set.
 fn name_and_id(topic: TopicRef<'_>) -> (String, TopicId) {
     match topic {
         TopicRef::Name(name) => (name.to_owned(), TopicId::ZERO),
@@ -220,11 +225,11 @@ fn name_and_id(topic: TopicRef<'_>) -> (String, TopicId) {
     }
 }
 
-/// Encodes an answer.
-fn respond<T: Encode + Errors>(request: &Request, body: &T) -> Response {
-    body.note(&request.notes);
+/// Encodes a response and records its error codes.
+fn respond<T: Encode + ErrorCodes>(request: &Request, body: &T) -> Response {
+    body.record_errors(&request.notes);
     match encode_response(request.api_key, request.api_version, request.correlation_id, body) {
         Ok(frame) => Response::Pieces(vec![frame]),
-        Err(error) => Response::Close(format!("could not encode the {} answer: {error}", request.api_key.name())),
+        Err(error) => Response::Close(format!("failed to encode the {} response: {error}", request.api_key.name())),
     }
 }

@@ -1,4 +1,6 @@
-//! OffsetForLeaderEpoch: where an epoch ends in the leader's log. Clients and followers find their truncation point.
+//! Handles OffsetForLeaderEpoch, which returns the end offset of a leader epoch in the leader's log.
+//!
+//! Consumers and followers use it to find their truncation point.
 
 use std::rc::Rc;
 
@@ -44,7 +46,7 @@ async fn row(context: &ApiContext, key: PartitionKey, wanted: &OffsetForLeaderPa
     match context.replicas.query_offset(key, current, Question::EndOfEpoch { epoch }).await {
         LogAnswer::Epoch(found) => end(wanted, ErrorCode::None, found),
         LogAnswer::Refused(refusal) => end(wanted, refusal.code, None),
-        LogAnswer::Offset { .. } => unreachable!("a question about an epoch is answered with an epoch"),
+        LogAnswer::Offset { .. } => unreachable!("an epoch query returned an offset result"),
     }
 }
 

@@ -1,11 +1,11 @@
-//! Produce: batches in.
+//! Handles Produce.
 //!
-//! Path: frame → `ProduceView` (borrowed) → each batch checked once (`RawBatch::framed`, then `FramedBatch::check`: CRC,
-//! record walk) → one order per owner shard → appended there, in request order → the answer.
+//! The handler decodes the frame into a borrowed `ProduceView` and validates each batch once: its framing, its CRC and
+//! its records. It then sends one append request to each shard that owns a partition, and builds the response from the
+//! results. Record bytes are never copied.
 //!
-//! Invariant: batches of one connection reach their shards in the order of its requests: orders are handed over before
-//! the next request is read. A refused batch writes nothing; the others of the request go on.
-//! Cost: no copy of record bytes; one message per destination shard.
+//! Batches from one connection reach their shards in request order, because the append requests are dispatched before
+//! the next request is read. A rejected batch writes nothing and does not affect the other batches of the request.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -34,22 +34,25 @@ use crate::partition::messages::{Acks, Produced, Refusal};
 use crate::placement::ShardId;
 use crate::replica_manager::messages::{ProduceBatch, ProduceOrder, ProduceResult, ReplicaMessage};
 
-/// A stretch this long comes from a batch that is far from usual (a megabyte of many small records takes about 5 ms). Its
-/// request then rests as long as it ran, one such request of a shard after another: together they get half of the shard.
+/// Validation that runs this long without yielding is throttled. Only unusual batches reach it: a megabyte of small
+/// records takes about 5 ms.
+///
+/// The request then sleeps for as long as it ran. Such requests sleep one at a time on each shard, so together they use
+/// at most half of its CPU time.
 const CHECK_TIME_LONG: Duration = Duration::from_millis(20);
 const _: () = assert!(CHECK_TIME_MAX.as_millis() < CHECK_TIME_LONG.as_millis());
 
-/// Time that the checks of one produce request take at a stretch; other tasks of the shard run after it.
+/// How long a request may validate batches before it yields to the shard's other tasks.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(2);
 
-/// One row of the answer.
+/// One partition entry of the response.
 struct Row {
     topic: usize,
     index: i32,
     outcome: Option<Result<Produced, Refusal>>,
 }
 
-/// The request as far as the answer needs it.
+/// The state of a dispatched produce request that is needed to build its response.
 struct Answering {
     topics: Vec<TopicProduceResponse>,
     rows: Vec<Row>,
@@ -57,15 +60,18 @@ struct Answering {
     acks: Acks,
 }
 
-/// Hands the batches to their shards; gives the future of the answer.
+/// Validates the batches, dispatches them to their shards, and returns a future that resolves to the response.
 pub(super) async fn start(context: Rc<ApiContext>, request: Request) -> LocalFuture<Response> {
     if !PRODUCE_VERSIONS.contains(&request.api_version) {
-        let reason = format!("Produce version {} is listed for old clients' sake and not served", request.api_version);
+        let reason = format!(
+            "Produce version {} is not supported; it is advertised only for compatibility with old clients",
+            request.api_version
+        );
         return ready(Response::Close(reason));
     }
     let mut view = ProduceView::new();
     if let Err(error) = view.decode(&request.frame, request.body_start, request.api_version) {
-        let reason = format!("bad Produce request version {}: {error}", request.api_version);
+        let reason = format!("invalid Produce request version {}: {error}", request.api_version);
         return ready(Response::Close(reason));
     }
     note_trailing(&request, view.trailing());
@@ -86,13 +92,13 @@ async fn hand_over(context: &ApiContext, view: &ProduceView, request: &Request) 
         let (name, topic_id) = name_and_id(topic.topic());
         answering.topics.push(TopicProduceResponse { name, topic_id, ..TopicProduceResponse::default() });
         for partition in topic.partitions() {
-            let row = answering.rows.len();
+            let entry_index = answering.rows.len();
             pace.rest().await;
             let checked = gate.check(context, partition.index(), &partition.records(), (acks, request.api_version));
             let outcome = match checked {
                 Ok((key, batch)) => {
                     by_shard.entry(context.replicas.placement.owner(&key)).or_default().push(ProduceBatch {
-                        row,
+                        row: entry_index,
                         key,
                         batch,
                     });
@@ -115,8 +121,9 @@ async fn hand_over(context: &ApiContext, view: &ProduceView, request: &Request) 
     answering
 }
 
-/// Lets other tasks of the shard run between the checks of a request that take long. What is checked is not touched
-/// meanwhile, and the connection's next request is not started: the order of its batches stays.
+/// Lets the shard's other tasks run between the batch validations of a slow request.
+///
+/// Pausing does not reorder batches, because the connection does not start its next request in the meantime.
 struct Pace<'a> {
     context: &'a ApiContext,
     begun: Moment,
@@ -127,8 +134,9 @@ impl<'a> Pace<'a> {
         Self { context, begun: now() }
     }
 
-    /// To be called between two checks, and after the last. A sleep even when others need but a moment: a task that only
-    /// yields may run again before the shard has looked for what came in.
+    /// Pauses if the request has used up its time slice. Call this between validations and after the last one.
+    ///
+    /// Even the short pause is a sleep, because a task that only yields can run again before the shard polls for I/O.
     async fn rest(&mut self) {
         let used = now() - self.begun;
         if used >= CHECK_TIME_LONG {
@@ -143,7 +151,7 @@ impl<'a> Pace<'a> {
     }
 }
 
-/// What a topic of the request allows: either why nothing of it is taken, or how its batches are checked.
+/// Validates the batches of one topic. It holds the topic and its config, or the error that rejects all of its batches.
 struct Gate {
     topic: Result<(Arc<TopicImage>, Rc<TopicSettings>), Refusal>,
 }
@@ -160,7 +168,8 @@ impl Gate {
         Self { topic }
     }
 
-    /// The order of the checks is Kafka's: KafkaApis, ApiContext, Partition, the log.
+    /// Validates one partition's batch. The checks run in Kafka's order (`KafkaApis`, `ReplicaManager`, `Partition`,
+    /// then the log), so that a request with several faults gets the same error code.
     fn check(
         &self,
         context: &ApiContext,
@@ -173,12 +182,13 @@ impl Gate {
         let batch = RawBatch::new(records).framed(version).map_err(bad_batch)?;
         let acks = acks.ok_or_else(|| Refusal::code(ErrorCode::InvalidRequiredAcks))?;
         if INTERNAL_TOPICS.contains(&topic.name.as_str()) {
-            let message = "this topic is written by brokers only";
+            let message = "Cannot append to an internal topic.";
             return Err(Refusal::with_message(ErrorCode::InvalidTopicException, message));
         }
         let image = &topic.partitions[key.partition.index()];
         let batch = batch.check(&limits(settings)).map_err(|error| {
-            // Whether it can be appended at present is the owner's word; here it decides which fault of a bad batch is told.
+            // The owning shard decides whether a valid batch can be appended. Leadership and ISR size are checked here
+            // only because their errors take precedence over that of an invalid batch.
             let asks_replicas = image.wal_ack == WalAck::Replica;
             if image.leader != Some(context.config.node_id) {
                 Refusal {
@@ -201,9 +211,10 @@ impl Gate {
     }
 }
 
-/// Kafka's answer to a transactional batch without a transactional id: a batch that nobody would ever end.
+/// Returns the error that Kafka gives a transactional batch without a transactional id. Such a batch must be rejected
+/// because nothing would ever commit or abort it.
 fn no_transactions() -> Refusal {
-    Refusal::with_message(ErrorCode::TransactionalIdAuthorizationFailed, "transactions do not exist here yet")
+    Refusal::with_message(ErrorCode::TransactionalIdAuthorizationFailed, "Transactions are not supported.")
 }
 
 fn bad_batch(error: BatchError) -> Refusal {
@@ -236,7 +247,7 @@ async fn answer(context: Rc<ApiContext>, request: Request, mut answering: Answer
             Acks::All => request.wait_for(order).await,
             Acks::None | Acks::Leader => order.await,
         };
-        // A shard that is stopping answers nothing: its rows keep no outcome and say so below.
+        // A stopping shard returns no results. Its entries keep no outcome and get `NOT_LEADER_OR_FOLLOWER` below.
         for result in results.unwrap_or_default() {
             answering.rows[result.row].outcome = Some(result.outcome);
         }
@@ -257,7 +268,8 @@ async fn answer(context: Rc<ApiContext>, request: Request, mut answering: Answer
     respond(&request, &response)
 }
 
-/// acks=0 has no answer; an error closes the connection, as in Kafka: it is the only way to tell the client.
+/// Completes an `acks=0` request, which has no response. As in Kafka, an error closes the connection, because that is
+/// the only way to notify the client.
 fn unanswered(rows: &[Row]) -> Response {
     let failed = rows.iter().find_map(|row| match &row.outcome {
         Some(Err(refusal)) => Some(refusal.code),
@@ -265,7 +277,7 @@ fn unanswered(rows: &[Row]) -> Response {
     });
     match failed {
         None => Response::Silent,
-        Some(code) => Response::Close(format!("a produce request with acks=0 failed: {}", code.name())),
+        Some(code) => Response::Close(format!("produce request with acks=0 failed: {}", code.name())),
     }
 }
 

@@ -1,10 +1,12 @@
-//! A follower's fetch: references where the object path works, record bytes where it does not.
+//! Handles a follower's Fetch request. The response carries references to WAL objects if the remote WAL is available,
+//! and record bytes otherwise.
 //!
-//! Path: `fetch` → here → the connection's table of what the follower said so far → owner shards (state and plan, R9-R11) →
-//! objects and news gathered over all partitions → the private tagged field of the answer.
+//! The handler applies the request to the connection's fetch session and sends the reads to the owning shards, which
+//! update the follower's state and decide what to send (R9-R11). It then gathers the object references and watermark
+//! updates of all partitions into Sakia's private tagged field of the response.
 //!
-//! Parked until a partition has something, a new high watermark is worth telling (after 5 ms), the wait is over, or the
-//! follower's next fetch arrives: that one reports newer ends.
+//! A fetch is delayed until a partition has data, a high watermark update has been pending for 5 ms, the maximum wait
+//! expires, or the follower's next fetch arrives with newer log end offsets.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -27,7 +29,7 @@ use super::fetch::{Fetching, FetchingTopic, read_on_shards, write};
 use crate::partition::messages::{FetchPartitionData, PartitionRead, ReplicaReadResult, ReplicaReader, Waiting};
 use crate::replica_manager::messages::{ReplicaFetchRequest, ReplicaMessage};
 
-/// A new high watermark alone answers a follower's fetch after this wait (R9).
+/// How long a fetch is delayed when there is nothing to send but a new high watermark (R9).
 const HIGH_WATERMARK_WAKE: Duration = Duration::from_millis(5);
 
 /// Why a follower's fetch request is invalid. The connection is closed.
@@ -83,7 +85,8 @@ pub(super) async fn answer(
     response
 }
 
-/// What the request wants of all partitions; what it says of each goes into the table.
+/// Applies the request's per-partition state to the fetch session and returns the decoded remote WAL field. A request
+/// that lists partitions starts a new session.
 fn wanted(view: &FetchView, table: &mut FetchTable) -> Result<WalRequest, InvalidReplicaFetch> {
     let field = view.private_field().ok_or(InvalidReplicaFetch::MissingWalField)?;
     let wanted = WalRequest::decode(&field)?;
@@ -94,7 +97,8 @@ fn wanted(view: &FetchView, table: &mut FetchTable) -> Result<WalRequest, Invali
     Ok(wanted)
 }
 
-/// Kafka's rows, which begin a table; `None` if one of them is no row of a replica.
+/// Converts the request's standard partition entries to the initial entries of a session. Returns `None` if one of them
+/// is invalid for a follower.
 fn rows(view: &FetchView) -> Option<Vec<FetchRow>> {
     let mut rows = Vec::with_capacity(view.partition_count());
     for topic in view.topics() {
@@ -109,11 +113,11 @@ fn rows(view: &FetchView) -> Option<Vec<FetchRow>> {
     Some(rows)
 }
 
-/// Reads of all partitions but those that rest.
+/// Returns a read for each partition of the session that is not paused.
 fn reads(table: &FetchTable, bytes_max: usize) -> Vec<PartitionRead> {
     let rows = table.rows().iter().enumerate().filter(|(_, followed)| !followed.state.rests);
-    rows.map(|(row, followed)| PartitionRead {
-        row,
+    rows.map(|(index, followed)| PartitionRead {
+        row: index,
         key: followed.key,
         offset: followed.end.get(),
         current_leader_epoch: followed.leader_epoch,
@@ -165,15 +169,18 @@ async fn wait_for_rows(
         let until = again.map_or(deadline, |again| again.min(deadline)).max(now());
         let woken = either(sleep_until(until), either(waiter.wait(), request.successor.wait()));
         match request.wait_for(woken).await {
-            // The successor reads anew: this fetch is answered with what it found, as a change since then would have woken it.
+            // The follower's next fetch has arrived and will read again. These results are still current, because any
+            // change would have woken this fetch.
             Either::Right(Either::Right(())) => return results,
             Either::Left(()) | Either::Right(Either::Left(())) => {}
         }
     }
 }
 
-/// Parts what was read: news and references go into our own field; what is left needs a row of Kafka's. A read without a result
-/// (a shard is stopping) says NOT_LEADER_OR_FOLLOWER.
+/// Splits the results into standard partition entries and the private tagged field, which carries object references and
+/// watermark updates.
+///
+/// A read without a result, because its shard is stopping, gets `NOT_LEADER_OR_FOLLOWER`.
 fn tell(
     table: &mut FetchTable,
     reads: &[PartitionRead],
@@ -194,9 +201,10 @@ fn tell(
         let result =
             result.unwrap_or_else(|| FetchPartitionData::error(read.row, ErrorCode::NotLeaderOrFollower).into());
         if !result.references.is_empty() {
-            private.named.push(u32::try_from(read.row).expect("rows of a request are bounded"));
+            private.named.push(u32::try_from(read.row).expect("a request's partition count fits in u32"));
         }
-        // Where two logs part, what is committed here says nothing of the other one.
+        // Send no watermarks to a follower whose log has diverged, because the leader's high watermark does not apply
+        // to that log.
         if let (Some(high_watermark), Some(log_start), None) =
             (result.data.high_watermark, result.data.log_start_offset, result.data.diverging_epoch)
         {
@@ -212,7 +220,7 @@ fn tell(
     (left, private)
 }
 
-/// The topics of the rows that an answer has.
+/// Groups the partition entries of the response by topic.
 fn topics(table: &FetchTable, results: &[FetchPartitionData]) -> Vec<FetchingTopic> {
     let mut topics: Vec<FetchingTopic> = Vec::new();
     for result in results {
@@ -226,10 +234,11 @@ fn topics(table: &FetchTable, results: &[FetchPartitionData]) -> Vec<FetchingTop
     topics
 }
 
-/// The objects of a reply in the order of their stream: each once, to be read as far as the last slice that is wanted of it.
+/// Returns each referenced WAL object once, in stream order, with the end position of the last slice that the follower
+/// needs from it.
 fn objects(results: &[ReplicaReadResult]) -> Vec<ReferencedObject> {
     let mut ends: BTreeMap<ObjectReference, u32> = BTreeMap::new();
-    for slice in results.iter().flat_map(|row| &row.references) {
+    for slice in results.iter().flat_map(|result| &result.references) {
         let end = ends.entry(slice.object).or_default();
         *end = slice.end.max(*end);
     }

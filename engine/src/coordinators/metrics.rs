@@ -27,12 +27,12 @@ impl CoordinatorMetrics {
                 gauges(
                     "kafka_coordinator_group_groupmetadatamanager_numgroupspreparingrebalance",
                     "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsPreparingRebalance",
-                    "Groups that wait for their members.",
+                    "Groups waiting for their members to join.",
                 ),
                 gauges(
                     "kafka_coordinator_group_groupmetadatamanager_numgroupscompletingrebalance",
                     "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroupsCompletingRebalance",
-                    "Groups that wait for their leader's assignment.",
+                    "Groups waiting for the group leader's assignment.",
                 ),
                 gauges(
                     "kafka_coordinator_group_groupmetadatamanager_numgroupsstable",
@@ -43,12 +43,12 @@ impl CoordinatorMetrics {
             groups: gauges(
                 "kafka_coordinator_group_groupmetadatamanager_numgroups",
                 "kafka.coordinator.group:type=GroupMetadataManager,name=NumGroups",
-                "Groups that are coordinated here.",
+                "Groups coordinated by this broker.",
             ),
             offsets: gauges(
                 "kafka_coordinator_group_groupmetadatamanager_numoffsets",
                 "kafka.coordinator.group:type=GroupMetadataManager,name=NumOffsets",
-                "Committed offsets of these groups.",
+                "Committed offsets of the groups coordinated by this broker.",
             ),
         }
     }

@@ -26,7 +26,8 @@ pub(crate) const fn of_shards(name: &'static str, kafka: &'static str, help: &'s
 pub(crate) fn purgatory_size(registry: &Registry, operation: &str) -> Gauge {
     let purgatory = Description::new(
         "kafka_server_delayedoperationpurgatory_purgatorysize",
-        "Requests that wait: `Produce` for replicas or the bucket, `Fetch` for records, `RemoteFetch` and `RemoteListOffsets` for the slow store.",
+        "Delayed requests. `Produce` waits for replicas or the WAL bucket, `Fetch` for records, and \
+             `RemoteFetch` and `RemoteListOffsets` for tiered storage.",
     );
     let purgatory = registry.gauges(
         purgatory
@@ -42,7 +43,7 @@ pub(crate) fn purgatory_size(registry: &Registry, operation: &str) -> Gauge {
 pub(crate) fn replication_control_bytes_out(registry: &Registry) -> Counter {
     let description = Description::new(
         "sakia_replication_control_bytes_out_total",
-        "Bytes sent to other brokers to replicate, other than record bytes: requests and replies.",
+        "Bytes of replication requests and responses sent to other brokers, excluding records.",
     );
     registry.counters(description).with(&[])
 }

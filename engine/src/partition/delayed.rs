@@ -65,8 +65,8 @@ impl OffsetWaiters {
 struct FetchWaiters(BTreeMap<u64, Signal>);
 
 impl FetchWaiters {
-    /// At the limit no waiter is woken to make room, because the fetches of an idle partition would then keep waking
-    /// each other.
+    /// Registers a fetch unless the limit is reached. No waiter is evicted, because the fetches of an idle partition
+    /// would then keep waking each other.
     fn add(&mut self, waiter: Waiting) {
         if self.0.len() < FETCH_WAITERS_MAX || self.0.contains_key(&waiter.session) {
             self.0.insert(waiter.session, waiter.signal);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn fetch_beyond_the_limit_evicts_nobody_and_is_not_woken() {
+    fn fetch_beyond_the_limit_is_not_registered_and_evicts_no_waiter() {
         let mut delayed = DelayedOperations::default();
         let waiters: Vec<Waiting> = (0..=FETCH_WAITERS_MAX).map(waiter).collect();
         for waiter in &waiters {

@@ -15,7 +15,7 @@ pub const LONG_SLICE_BYTES: u64 = 64 << 10;
 pub struct WantedObject {
     /// The object and the number of bytes to read from it.
     pub object: ReferencedObject,
-    /// Sorted by partition.
+    /// The partitions that may need a slice, sorted by partition.
     pub wanted: Arc<[WantedSlice]>,
     /// Counts the download against the fetcher's budget until it is dropped.
     pub place: DownloadPermit,

@@ -40,7 +40,7 @@ const LIST_OFFSETS_VERSION: i16 = 8;
 /// Timeout of a ListOffsets request to the leader.
 const LIST_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The fetch that waits at the leader, and the one that reports newer fetch offsets.
+/// One fetch waits at the leader, and a second one can report newer fetch offsets.
 const MAX_FETCHES_IN_FLIGHT: usize = 2;
 
 /// New fetch offsets are reported once no write is pending or none has finished for this long, so that one fetch

@@ -20,7 +20,7 @@ use crate::partition::messages::Followed;
 /// The partitions of a session, as the leader knows them. An empty session matches no set of fetched partitions.
 #[derive(Default)]
 pub(super) struct ReplicaFetchSession {
-    /// Sorted by partition.
+    /// The entries, sorted by partition.
     rows: Vec<SessionEntry>,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct SessionEntry {
     is_backing_off: bool,
     /// Whether the leader has verified that this log is a prefix of its own. It sends no watermark update before that.
     is_confirmed: bool,
-    /// The latest values from the leader.
+    /// The high watermark and log start offset that the leader last sent.
     pub(super) high_watermark: Offset,
     pub(super) log_start: Offset,
 }
@@ -162,7 +162,7 @@ mod tests {
     use sakia_replication::fetch_table::{FetchRow, FetchTable, TableError};
 
     fn entry(number: i32, generation: u64) -> FetchedPartition {
-        let topic = u8::try_from(number / 4).expect("a few");
+        let topic = u8::try_from(number / 4).expect("the test uses few topics");
         let key = PartitionKey { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(number % 4) };
         let followed = Followed {
             key,
@@ -195,7 +195,7 @@ mod tests {
 
     /// Applies a random change to one of a few partitions.
     fn mutate(entries: &mut BTreeMap<PartitionKey, FetchedPartition>, random: &mut Random) {
-        let number = i32::try_from(random.within(0..12)).expect("a few");
+        let number = i32::try_from(random.within(0..12)).expect("the number fits in i32");
         let fresh = entry(number, random.within(0..1 << 40));
         let key = fresh.followed.key;
         let Some(entry) = entries.get_mut(&key) else {
@@ -214,7 +214,10 @@ mod tests {
             6 => followed.bytes_until = None,
             7 => entry.backoff_until = Some(Moment::from_duration(std::time::Duration::from_millis(50))),
             8 => entry.backoff_until = None,
-            _ => followed.stored = above(followed.stored, i64::try_from(random.within(0..300)).expect("small")),
+            _ => {
+                followed.stored =
+                    above(followed.stored, i64::try_from(random.within(0..300)).expect("the delta fits in i64"))
+            }
         }
     }
 
@@ -243,16 +246,16 @@ mod tests {
                     assert_eq!(row.leader_epoch, Some(entry.followed.leader_epoch), "seed {seed}");
                     assert_eq!(row.state, RowState { rests, ..active_state(&entry.followed) }, "seed {seed}");
                 }
-                for row in 0..entries.len() {
-                    let committed = leader.rows()[row].end;
-                    let start = leader.rows()[row].state.log_start.expect("the log start offset was sent");
-                    let lacks = leader.lacks(row, committed, start);
-                    let news = leader.tell(row, committed, start);
+                for index in 0..entries.len() {
+                    let committed = leader.rows()[index].end;
+                    let start = leader.rows()[index].state.log_start.expect("the log start offset was sent");
+                    let lacks = leader.lacks(index, committed, start);
+                    let news = leader.tell(index, committed, start);
                     assert!(news.is_some() || !lacks, "a stale watermark is updated");
                     if let Some(news) = &news {
                         follower.apply_update(news).expect("the follower knows the entry");
                     }
-                    let known = &follower.rows[row];
+                    let known = &follower.rows[index];
                     assert_eq!((known.high_watermark, known.log_start), (committed, start), "seed {seed}");
                 }
             }
@@ -264,12 +267,13 @@ mod tests {
         let entries: BTreeMap<_, _> = (0..3).map(|number| entry(number, 1)).map(|e| (e.followed.key, e)).collect();
         let mut follower = ReplicaFetchSession::begin(&entries);
         let mut leader = FetchTable::begin(received(&follower), 7);
-        let change = |row, growth| Change { row, growth: OffsetDelta::new(growth), state: None };
+        let change = |index, growth| Change { row: index, growth: OffsetDelta::new(growth), state: None };
         assert_eq!(leader.take(7, &[change(3, 1)]), Err(TableError::Misfit { row: 3 }));
         assert_eq!(leader.take(9, &[]), Err(TableError::Unknown { number: 9 }), "a fetch was skipped");
         assert_eq!(leader.take(8, &[change(2, i64::MAX)]), Ok(()));
         assert_eq!(leader.take(9, &[change(2, 1)]), Err(TableError::Misfit { row: 2 }));
-        let news = |row| News { row, high_watermark: OffsetDelta::new(i64::MAX), log_start: OffsetDelta::ZERO };
+        let news =
+            |index| News { row: index, high_watermark: OffsetDelta::new(i64::MAX), log_start: OffsetDelta::ZERO };
         assert!(follower.apply_update(&news(3)).is_none());
         assert!(follower.apply_update(&news(2)).is_some());
         assert!(follower.apply_update(&News { high_watermark: OffsetDelta::new(1), ..news(2) }).is_none());

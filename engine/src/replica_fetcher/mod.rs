@@ -57,7 +57,7 @@ struct Fetcher {
     needs_new_session: Cell<bool>,
     /// Limits the downloads in flight. It outlives sessions.
     budget: DownloadBudget,
-    /// The bucket of the newest referenced object. If the leader has moved to another bucket, a probe finds that out.
+    /// The bucket of the newest referenced object. A probe detects when the leader has moved to another bucket.
     bucket: Cell<Option<u8>>,
     /// The numbers of sessions started and of fetches sent. The leader orders fetches by them (R11).
     sessions: Cell<u64>,
