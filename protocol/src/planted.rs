@@ -1,76 +1,80 @@
-//! Bugs that the simulator must find: known mistakes at the places where the rules of replication stand, switched on one at a
-//! time by a test. A check that lets one of them pass would let its like pass.
+//! Mutations for testing the simulator: known bugs in the replication protocol that a test enables one at a time. A
+//! checker that misses a mutation would also miss a real bug of that kind.
 //!
-//! Where a second guard stands behind the first, the mistake leaves out both, and assertions that would end the process before
-//! anything is wrong as well: what must show is an invariant that clients or disks see broken.
+//! A mutation also disables any second guard or assertion that would stop it early, because the test must detect a
+//! violated invariant in client responses or on disk.
 //!
-//! Exists for the feature `planted`, which only tests switch on. Without it `is_planted` is a constant `false`, and nothing of
-//! this reaches a program.
+//! Only tests enable the `planted` feature. Without it, `is_planted` is a constant `false` and the mutations are
+//! compiled out.
 
-/// A mistake, by the rule that it breaks.
+/// A mutation. Each variant cites the rule that it violates (docs/design/replication.md).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Planted {
-    /// R1: a follower reports what is in its memory as stored.
+    /// R1: A follower reports its in-memory log end offset as written.
     MemoryEndReported,
-    /// R1: a leader counts what is in its memory as stored.
+    /// R1: A leader treats its in-memory log end offset as written.
     MemoryEndCounted,
-    /// R1: acks=1 is answered before the leader has stored the batch.
+    /// R1: A leader acknowledges an acks=1 batch before writing it.
     AnsweredUnstored,
-    /// R2: a broker that leads again after a restart does so in its old leader epoch.
+    /// R2: A broker that leads again after a restart reuses its old leader epoch.
     EpochReused,
-    /// R3: whoever registers again counts as cleanly stopped, also after a power loss.
+    /// R3: Every re-registration is treated as following a clean shutdown, even after a power loss.
     UncleanReturnKept,
-    /// R4: a batch that was sent again is answered before its original is committed.
+    /// R4: A duplicate batch is acknowledged before the original is committed.
     DuplicateAnsweredEarly,
-    /// R4: a log that is opened knows the last batch of a producer only, and takes a repetition of the one before it for a gap.
+    /// R4: Log recovery restores only the last batch of each producer, so a retry of an earlier batch looks like a
+    /// sequence gap.
     WindowForgotten,
-    /// R4: a batch is taken although its producer sent another one before it, which was refused.
+    /// R4: A batch is accepted although an earlier batch of the same producer was rejected.
     RefusedOvertaken,
-    /// R5: memory that is let go is written over while leases of it are out.
+    /// R5: A released memory chunk is overwritten while it is still leased.
     ChunkReused,
-    /// R5: a range that is lent for an object goes on where another leadership begins, and the packer does not look.
+    /// R5: A range queued for upload extends across a leader epoch boundary, and the packer does not check for that.
     SliceOverEpochEnd,
-    /// R7: what was fetched or read under an earlier leadership is still appended: while the log is being cut, and behind
-    /// records of a later epoch too, which a log refuses by itself.
+    /// R7: A follower appends data fetched in an earlier leader epoch, even during truncation or after records of a
+    /// later epoch. The log's own epoch check is disabled too.
     OldResultApplied,
-    /// R7: slices that nobody asked for are appended before the leader has seen whether this log is a beginning of its own.
+    /// R7: A follower appends unrequested slices before the leader has checked its log for divergence.
     TailUnchecked,
-    /// R7: who waits for an end of an earlier leadership is answered by an end of a later one.
+    /// R7: A request that waits for an offset of an earlier leader epoch is completed by progress in a later epoch.
     OldWaiterAnswered,
-    /// R8: a truncation leaves references to what is gone, and they are used: a leader hands out slices of earlier epochs, and
-    /// a follower takes them. Slices of the current epoch are never wrong, so that rule alone would hide what an index holds.
+    /// R8: Truncation leaves stale references in the WAL index, the leader serves slices of earlier epochs, and
+    /// followers accept them. Serving only the current epoch would hide the stale entries.
     IndexNotCut,
-    /// R22: a topic that an old image does not know is taken for deleted, and its folders go.
+    /// R22: A topic that is missing from a stale metadata image is treated as deleted, and its directories are removed.
     OldImageBelieved,
-    /// R22: the same, and its objects go.
+    /// R22: A topic that is missing from a stale metadata image is treated as deleted, and its WAL objects are removed.
     UnknownTopicFreed,
-    /// R22: objects that confirm acks=all are deleted although nothing else holds their records for good.
+    /// R22: WAL objects are deleted while they are the only durable copy of acknowledged records.
     NeededDeleted,
-    /// R11: who may have become a member of the ISR is not waited for.
+    /// R11: The leader does not wait for a replica whose addition to the ISR is pending.
     PendingMemberIgnored,
-    /// R11: what a follower said of itself before it was registered anew still counts, whatever it has lost since.
+    /// R11: The leader trusts the position that a follower reported before it re-registered, although it may have lost
+    /// data since.
     OldRegistrationBelieved,
-    /// R13: an object that is put once more lacks its end: that was let go after the first attempt.
+    /// R13: A retried PUT lacks the end of the object, because that buffer was released after the first attempt.
     RetryDiffers,
-    /// R15: a leader gives its partition away although others lack what it has acknowledged.
+    /// R15: A leader transfers leadership before the other replicas have all records that it acknowledged.
     HandedOverEarly,
-    /// R18: an object acknowledges what it holds although an earlier one does not stand.
+    /// R18: The records of an object are acknowledged before all earlier objects are durable.
     ObjectOvertakes,
-    /// R16: a stream is sealed above its highest object and what may be in flight, not at the lowest number that is missing.
+    /// R16: A stream is sealed above its highest object and any in-flight uploads, instead of at the first missing
+    /// sequence number.
     SealedAtTheTop,
-    /// R16: a sealer does not know what was deleted, and takes the first free number for the end.
+    /// R16: Sealing ignores garbage collection, and mistakes the first deleted sequence number for the end of the
+    /// stream.
     SealedWhereCollected,
-    /// R16: seals go as soon as their stream is over, whatever its writer still does.
+    /// R16: A seal is deleted as soon as its stream has ended, although the old writer may still be running.
     SealDeleted,
-    /// R25: a follower, or a copy, serves what it has stored, whatever its leader has said of it.
+    /// R25: A follower or read replica serves records above the high watermark that it received from the leader.
     ServedUntold,
-    /// R25: who reads the bucket passes on what it holds above the high watermark.
+    /// R25: A client that reads the bucket directly returns records above the high watermark.
     UncommittedPassedOn,
-    /// R17: a leader keeps what its log holds beyond the end of a run that another one followed.
+    /// R17: A new leader keeps local records beyond the end of a WAL epoch that another epoch has superseded.
     ForeignTailKept,
-    /// R17: a leader takes what it lacks from the run of the one before it, and not from earlier ones.
+    /// R17: A new leader recovers missing records only from the previous WAL epoch, and ignores earlier ones.
     EarlierRunsForgotten,
-    /// R19: objects confirm acks=all from the moment on in which that is wanted, whatever the bucket holds of the log.
+    /// R19: A switch to object acks takes effect immediately, before the remote WAL holds the existing log.
     SwitchedUncovered,
 }
 
@@ -84,20 +88,20 @@ mod switched_on {
         static PRESENT: Cell<Option<Planted>> = const { Cell::new(None) };
     }
 
-    /// Whether this thread runs with that mistake.
+    /// Returns whether this mutation is enabled on the current thread.
     #[must_use]
     pub fn is_planted(bug: Planted) -> bool {
         PRESENT.get() == Some(bug)
     }
 
-    /// A mistake that this thread makes until this is dropped. A simulated world runs on one thread.
+    /// Enables a mutation on the current thread until it is dropped. A simulation runs on a single thread.
     pub struct Plant(());
 
     impl Plant {
-        /// Begins to make it.
+        /// Enables the mutation. Panics if another one is already enabled.
         #[must_use]
         pub fn new(bug: Planted) -> Self {
-            assert_eq!(PRESENT.replace(Some(bug)), None, "one mistake at a time, or nobody knows which one was found");
+            assert_eq!(PRESENT.replace(Some(bug)), None, "only one mutation can be enabled at a time");
             Self(())
         }
     }
@@ -112,7 +116,7 @@ mod switched_on {
 #[cfg(feature = "planted")]
 pub use switched_on::{Plant, is_planted};
 
-/// Never: this is no test of the simulator.
+/// Always returns `false`, because the `planted` feature is disabled.
 #[cfg(not(feature = "planted"))]
 #[inline(always)]
 #[must_use]

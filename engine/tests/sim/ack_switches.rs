@@ -1,9 +1,10 @@
-//! `remote.wal.ack` of a live topic: an operator who cannot decide who is to confirm acks=all, and one who decides while the bucket fails.
+//! Changes of `remote.wal.ack` on a live topic: a background workload that toggles it, and tests that change it during
+//! a bucket outage.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::sim::{Crash, Random};
+use sakia_io::sim::{Crash, Random, sample_seeds};
 use sakia_io::sleep;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_store::simulated::{Faults, Reach};
@@ -18,7 +19,7 @@ use crate::{checks, producer, trace};
 const MINUTE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Changes `remote.wal.ack` of a topic until the run is over, sometimes faster than a leader can follow.
+/// Toggles the topic's `remote.wal.ack` until the run ends, sometimes faster than the leader can complete a switch.
 pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, topic: String, mut random: Random) {
     for value in ["replica", "object"].into_iter().cycle() {
         let pause = if random.chance(1, 4) { 10..100 } else { 300..3000 };
@@ -31,12 +32,12 @@ pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, topic: String, mut rand
     }
 }
 
-/// A topic that needs two replicas for acks=all, and a writer that waits for them.
+/// Starts a cluster with a `min.insync.replicas=2` topic and an acks=all producer.
 fn written(seed: u64) -> (Cluster, Place, Rc<History>) {
     let cluster = Cluster::started(seed, &Shape::default());
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 1, 2, &[("min.insync.replicas", "2")]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let place = ("orders".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
     let history = History::new();
@@ -53,10 +54,10 @@ fn write(cluster: &Cluster, history: &Rc<History>, place: &Place, writer: &str, 
 fn let_objects_confirm(cluster: &Cluster) {
     let kafka = Kafka::new("admin", &cluster.hosts());
     let altering = async move { kafka.alter_topic("orders", "remote.wal.ack", "object").await };
-    cluster.world.block_on(&cluster.outside, MINUTE, altering).expect("a setting is changed");
+    cluster.world.block_on(&cluster.outside, MINUTE, altering).expect("config change timed out");
 }
 
-/// Records that acks=all was answered for in each of the next seconds.
+/// Runs for `seconds` and returns the number of records committed in each second.
 fn committed_each_second(cluster: &Cluster, history: &History, place: &Place, seconds: usize) -> Vec<usize> {
     let committed = || history.with(place, |partition| partition.committed.len());
     let second = |_| {
@@ -67,39 +68,46 @@ fn committed_each_second(cluster: &Cluster, history: &History, place: &Place, se
     (0..seconds).map(second).collect()
 }
 
-/// Objects are to confirm while the bucket fails: replicas go on confirming, and objects do once it works.
+/// Requests object acks while the bucket is failing. The topic must keep using replica acks until the bucket recovers.
 fn switched_while_the_bucket_fails(seed: u64, fail: fn(&mut Faults)) {
     let (mut cluster, place, history) = written(seed);
     cluster.world.run_for(SECOND);
     cluster.bucket.change_faults(fail);
-    // Until followers get record bytes.
+    // Wait for the fallback to direct replication.
     cluster.world.run_for(3 * SECOND);
     let_objects_confirm(&cluster);
     let committed = committed_each_second(&cluster, &history, &place, 15);
-    assert!(committed.iter().all(|records| *records > 10), "seed {seed}: acks=all waits for the bucket: {committed:?}");
+    assert!(
+        committed.iter().all(|records| *records > 10),
+        "seed {seed}: acks=all is blocked on the bucket: {committed:?}"
+    );
     cluster.bucket.change_faults(|faults| *faults = Faults::default());
     cluster.world.run_for(5 * SECOND);
     let follower = 1 - checks::leader_of(&cluster, &place);
     cluster.crash_broker(follower, Crash::Kill);
-    // Until the ISR is one replica, which is too few where replicas confirm.
+    // Wait until the ISR has shrunk to one replica, which is too few for replica acks.
     cluster.world.run_for(8 * SECOND);
     let committed = committed_each_second(&cluster, &history, &place, 2);
-    assert!(committed.iter().all(|records| *records > 10), "seed {seed}: objects confirm by now: {committed:?}");
+    assert!(
+        committed.iter().all(|records| *records > 10),
+        "seed {seed}: the switch to object acks should be complete: {committed:?}"
+    );
     checks::finish(&mut cluster, &history, &[]);
 }
 
 #[test]
-fn a_bucket_that_fails_keeps_nobody_waiting_while_replicas_confirm() {
-    for seed in 1..=3 {
+fn switch_to_object_acks_during_bucket_outage_does_not_block_producers() {
+    for seed in sample_seeds(1..=3) {
         switched_while_the_bucket_fails(seed, |faults| faults.reach = Reach::Down);
         switched_while_the_bucket_fails(seed, |faults| faults.slow = Duration::from_millis(1500));
     }
 }
 
-/// Both are waited for, and the switch is put off because another replica is to lead, which is not near enough for that. Then the bucket fails.
+/// During a switch, acks=all waits for both the replicas and the bucket. Here a pending leadership transfer to a
+/// lagging replica delays the switch, and then the bucket fails.
 #[test]
-fn a_bucket_that_fails_before_the_switch_is_proposed_is_left_out_again() {
-    for seed in 1..=3 {
+fn bucket_outage_during_pending_switch_reverts_to_replica_acks() {
+    for seed in sample_seeds(1..=3) {
         let (mut cluster, place, history) = written(seed);
         let preferred = checks::leader_of(&cluster, &place);
         cluster.stop_broker(preferred);
@@ -110,38 +118,41 @@ fn a_bucket_that_fails_before_the_switch_is_proposed_is_left_out_again() {
         cluster.world.run_for(2 * SECOND);
         let kafka = Kafka::new("electing", &cluster.hosts());
         let electing = async move { kafka.elect_preferred().await };
-        let elected = cluster.world.block_on(&cluster.outside, MINUTE, electing).expect("in time");
-        let mut results = elected.expect("it is answered").into_iter();
-        assert!(results.any(|result| result.error_code == ErrorCode::RequestTimedOut.code()), "seed {seed}: it leads");
+        let elected = cluster.world.block_on(&cluster.outside, MINUTE, electing).expect("request should complete");
+        let mut results = elected.expect("request should complete").into_iter();
+        assert!(
+            results.any(|result| result.error_code == ErrorCode::RequestTimedOut.code()),
+            "seed {seed}: the election should time out"
+        );
         let_objects_confirm(&cluster);
         cluster.world.run_for(2 * SECOND);
         cluster.bucket.change_faults(|faults| faults.reach = Reach::Down);
         let committed = committed_each_second(&cluster, &history, &place, 10);
-        // The slow disk alone lets a second pass without an answer at times.
+        // The slow disk alone can cause a second without any acknowledgement.
         let goes_on = committed[2..].windows(3).all(|seconds| seconds.iter().sum::<usize>() > 0);
-        assert!(goes_on, "seed {seed}: acks=all waits: {committed:?}");
+        assert!(goes_on, "seed {seed}: acks=all is blocked: {committed:?}");
         checks::finish(&mut cluster, &history, &[]);
     }
 }
 
-/// The bucket is to have what a topic held before, and the disk is asked for it ten times a second.
+/// The switch must upload the existing log, and retries the failing read ten times per second.
 #[test]
-fn records_that_rotted_before_the_bucket_had_them_are_told_of_now_and_then() {
+fn corruption_found_during_switch_is_logged_with_rate_limit() {
     let (cluster, place, history) = written(4);
     cluster.world.run_for(3 * SECOND);
     cluster.end_clients(&history);
-    // Until memory has nothing of them.
+    // Wait until the records have been evicted from memory.
     cluster.world.run_for(20 * SECOND);
     let disk = cluster.brokers[checks::leader_of(&cluster, &place)].machine.disk();
     let file = format!("{FOLDER}/orders-0/00000000000000000000.log");
-    let content = disk.content(&file).expect("it is there");
+    let content = disk.content(&file).expect("file or object should exist");
     let length = u32::from_be_bytes(content[8..12].try_into().expect("four bytes"));
-    // The length of the second batch.
-    disk.damage(&file, u64::from(length) + 12 + 8, &[0xff; 4]).expect("it is there");
+    // Corrupt the length field of the second batch.
+    disk.damage(&file, u64::from(length) + 12 + 8, &[0xff; 4]).expect("file or object should exist");
     let mut told = trace::told_while(|| {
         let_objects_confirm(&cluster);
         cluster.world.run_for(30 * SECOND);
     });
     told.retain(|(level, _)| *level == Level::ERROR);
-    assert!((1..=4).contains(&told.len()), "in half a minute: {told:?}");
+    assert!((1..=4).contains(&told.len()), "expected 1 to 4 errors in 30 seconds: {told:?}");
 }

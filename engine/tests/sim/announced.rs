@@ -1,4 +1,4 @@
-//! What `__remote_wal_log_metadata` tells of deleted objects and slices (R24).
+//! Tests of the records in `__remote_wal_log_metadata` that report created and deleted WAL objects and slices (R24).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -24,7 +24,7 @@ const TOPIC: &str = "__remote_wal_log_metadata";
 pub const CREATED: u8 = 0;
 const DELETED: u8 = 1;
 
-/// Broker epoch and sequence of everything that the topic tells of this kind, all partitions, with its value.
+/// Returns the broker epoch, sequence number and value of every record of this `kind`, from all partitions.
 async fn entries(kafka: Rc<Kafka>, kind: u8) -> Vec<((i64, u64), Vec<u8>)> {
     let records = kafka.records(TOPIC).await.into_iter().flatten().filter(|(key, _)| key[0] == kind);
     let named = records.map(|(key, value)| {
@@ -35,52 +35,53 @@ async fn entries(kafka: Rc<Kafka>, kind: u8) -> Vec<((i64, u64), Vec<u8>)> {
     named.collect()
 }
 
-/// The same, with the last value of each.
+/// Like [`entries`], but keeps only the last value of each key.
 pub async fn told(kafka: Rc<Kafka>, kind: u8) -> BTreeMap<(i64, u64), Vec<u8>> {
     entries(kafka, kind).await.into_iter().collect()
 }
 
-/// Offsets that the topic tells of as written, as often as it does, each behind the sequence of their object.
+/// Returns the object sequence number and the offsets of every slice reported as created, including duplicates.
 pub async fn created_offsets(kafka: Rc<Kafka>) -> Vec<(u64, Range<i64>)> {
     let offsets = |((_, sequence), head): ((i64, u64), Vec<u8>)| {
-        let head = read_head(&head).expect("the value is the head of an object");
+        let head = read_head(&head).expect("value should be an object header");
         head.slices().map(|slice| (sequence, slice.base.get()..slice.next.get())).collect::<Vec<_>>()
     };
     entries(kafka, CREATED).await.into_iter().flat_map(offsets).collect()
 }
 
-/// Creates the topic with two replicas, and waits until both are in sync.
-fn created(cluster: &Cluster, configs: &'static [(&str, &str)]) -> (String, i32) {
+/// Creates the topic with two replicas and waits until both are in sync.
+fn create_orders_topic(cluster: &Cluster, configs: &'static [(&str, &str)]) -> (String, i32) {
     let place = ("orders".to_owned(), 0);
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 1, 2, configs).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     checks::wait_full_isr(cluster, std::slice::from_ref(&place));
     place
 }
 
 #[test]
-fn every_object_that_age_deletes_is_told_as_deleted_and_no_other() {
+fn exactly_the_expired_objects_are_reported_as_deleted() {
     all_are_told_as_deleted(&[], |cluster| cluster.objects().len());
 }
 
 #[test]
-fn objects_that_confirmed_a_topic_are_told_as_deleted_once_it_is() {
+fn objects_of_deleted_object_ack_topic_are_reported_as_deleted() {
     all_are_told_as_deleted(&[("remote.wal.ack", "object")], |cluster| {
         let kafka = Kafka::new("admin", &cluster.hosts());
         let deleting = async move { kafka.delete_topic("orders").await };
-        cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("a topic is deleted");
+        cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("topic deletion timed out");
         cluster.world.run_for(Duration::from_secs(5));
         objects_left(cluster)
     });
 }
 
-/// Writes such a topic, and waits for longer than objects are kept. `left` says how many of them stay in the end.
+/// Writes to a topic with `configs`, waits past the WAL retention, and checks that every object is reported as deleted.
+/// `remaining` counts the objects still in the bucket.
 fn all_are_told_as_deleted(configs: &'static [(&str, &str)], left: fn(&Cluster) -> usize) {
     let shape = Shape { settings: vec![("remote.wal.retention.ms", "2000".to_owned())], ..Shape::default() };
     let cluster = Cluster::started(3, &shape);
     let hosts = cluster.hosts();
-    let place = created(&cluster, configs);
+    let place = create_orders_topic(&cluster, configs);
     let history = History::new();
     let writing = Writing::steady(&place, "w0", Promise::All);
     let random = cluster.world.random();
@@ -88,33 +89,29 @@ fn all_are_told_as_deleted(configs: &'static [(&str, &str)], left: fn(&Cluster) 
     cluster.spawn_awaited(&history, writer);
     cluster.world.run_for(Duration::from_secs(6));
     cluster.end_clients(&history);
-    // The newest mark of ages covers a second.
+    // Object ages are tracked with a granularity of one second.
     cluster.world.run_for(Duration::from_secs(5));
-    assert_eq!(left(&cluster), 0, "everything is older than the retention: {:?}", cluster.objects());
+    assert_eq!(left(&cluster), 0, "all objects should have expired: {:?}", cluster.objects());
     let told_of = |kind| {
         let kafka = Kafka::new("reader", &hosts);
-        cluster.world.block_on(&cluster.outside, MINUTE, told(kafka, kind)).expect("the topic is read")
+        cluster.world.block_on(&cluster.outside, MINUTE, told(kafka, kind)).expect("read timed out")
     };
     let (created, deleted) = (told_of(CREATED), told_of(DELETED));
-    assert!(deleted.values().all(|value| *value == [0; 4]), "whole objects are deleted, not some slices");
+    assert!(deleted.values().all(|value| *value == [0; 4]), "deletions should cover whole objects");
     let [created, deleted] = [created, deleted].map(|told| told.into_keys().collect::<BTreeSet<_>>());
     assert!(created.len() > 50, "only {} objects were written", created.len());
-    // Before the topic exists there is nobody to tell.
+    // Records are dropped until the metadata topic exists.
     let dropped = cluster.metric("sakia_wal_metadata_dropped_total", "");
-    assert!(created.is_subset(&deleted), "{created:?} are created, {deleted:?} deleted");
-    assert_eq!(
-        u64::try_from(deleted.len() - created.len()),
-        Ok(dropped),
-        "{created:?} are created, {deleted:?} deleted"
-    );
+    assert!(created.is_subset(&deleted), "created: {created:?}, deleted: {deleted:?}");
+    assert_eq!(u64::try_from(deleted.len() - created.len()), Ok(dropped), "created: {created:?}, deleted: {deleted:?}");
 }
 
 #[test]
-fn what_is_told_of_objects_lives_as_long_as_they_do() {
+fn wal_metadata_expires_with_wal_retention() {
     let settings = [("remote.wal.retention.ms", "2000"), ("log.retention.check.interval.ms", "500")];
     let settings = settings.map(|(name, value)| (name, value.to_owned())).to_vec();
     let cluster = Cluster::started(5, &Shape { settings, ..Shape::default() });
-    let place = created(&cluster, &[]);
+    let place = create_orders_topic(&cluster, &[]);
     let history = History::new();
     let writing = Writing::steady(&place, "w0", Promise::All);
     let writer = producer::run(Kafka::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
@@ -122,23 +119,23 @@ fn what_is_told_of_objects_lives_as_long_as_they_do() {
     cluster.world.run_for(Duration::from_secs(10));
     let kafka = Kafka::new("reader", &cluster.hosts());
     let asking = async move {
-        kafka.refresh(&[TOPIC]).await.expect("the topic is known");
+        kafka.refresh(&[TOPIC]).await.expect("metadata should be available");
         let mut starts = Vec::new();
-        for index in 0..kafka.topic(TOPIC).expect("it exists").partitions.len() {
-            starts.push(kafka.offset(TOPIC, index, EARLIEST).await.expect("its leader answers"));
+        for index in 0..kafka.topic(TOPIC).expect("metadata should be available").partitions.len() {
+            starts.push(kafka.offset(TOPIC, index, EARLIEST).await.expect("leader should respond"));
         }
         starts
     };
-    let starts = cluster.world.block_on(&cluster.outside, MINUTE, asking).expect("brokers answer");
-    assert!(starts.iter().any(|start| *start > 0), "logs begin at {starts:?}");
+    let starts = cluster.world.block_on(&cluster.outside, MINUTE, asking).expect("request should complete");
+    assert!(starts.iter().any(|start| *start > 0), "retention did not advance the log start offsets: {starts:?}");
     cluster.end_clients(&history);
 }
 
-/// Case tiering-6: what followers meet there is what brokers wrote.
+/// Case tiering-6: followers can trust the topic because only brokers write to it.
 #[test]
-fn nobody_but_brokers_tells_of_objects() {
+fn clients_cannot_produce_to_wal_metadata_topic() {
     let cluster = Cluster::started(6, &Shape::default());
-    created(&cluster, &[]);
+    create_orders_topic(&cluster, &[]);
     let kafka = Kafka::new("odd", &cluster.hosts());
     let producing = async move {
         let (id, leader) = loop {
@@ -152,17 +149,17 @@ fn nobody_but_brokers_tells_of_objects() {
         };
         let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"odd")]);
         let batch = ProducedTo { topic: TOPIC, id, partition: 0, acks: 1, records: &records };
-        kafka.produce(leader, batch).await.expect("it is answered").error_code
+        kafka.produce(leader, batch).await.expect("request should complete").error_code
     };
-    let code = cluster.world.block_on(&cluster.outside, MINUTE, producing).expect("in time");
+    let code = cluster.world.block_on(&cluster.outside, MINUTE, producing).expect("request should complete");
     assert_eq!(ErrorCode::from_wire(code), ErrorCode::InvalidTopicException);
 }
 
 #[test]
-fn what_a_replaced_leader_uploaded_beside_its_successor_is_told_as_gone() {
+fn truncated_slices_of_deposed_leader_are_reported_as_deleted() {
     let cluster = Cluster::started(4, &Shape::default());
     let hosts = cluster.hosts();
-    let place = created(&cluster, &[]);
+    let place = create_orders_topic(&cluster, &[]);
     let leader = checks::leader_of(&cluster, &place);
     let history = History::new();
     let writing = Writing::steady(&place, "w0", Promise::Leader);
@@ -171,21 +168,21 @@ fn what_a_replaced_leader_uploaded_beside_its_successor_is_told_as_gone() {
     cluster.world.run_for(Duration::from_secs(1));
     let deleted = |cluster: &Cluster| {
         let kafka = Kafka::new("reader", &cluster.hosts());
-        cluster.world.block_on(&cluster.outside, MINUTE, told(kafka, DELETED)).expect("the topic is read")
+        cluster.world.block_on(&cluster.outside, MINUTE, told(kafka, DELETED)).expect("read timed out")
     };
     assert!(deleted(&cluster).is_empty());
     let network = cluster.world.network();
     let machine = &cluster.brokers[leader].machine;
     network.cut(machine, &cluster.brokers[1 - leader].machine);
     network.cut(machine, &cluster.controllers[0].machine);
-    // The one that is replaced hears nothing of it.
+    // Query only the other broker, because the old leader does not learn of the failover.
     let other = std::slice::from_ref(&hosts[1 - leader]);
     let moved = cluster.world.run_until(MINUTE, |_| checks::leader_told_by(&cluster, other, &place) != leader);
-    moved.expect("the other replica takes over");
+    moved.expect("the other replica should become leader");
     network.heal_all();
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
     let gone = deleted(&cluster);
-    assert!(!gone.is_empty(), "it went on with acks=1, and its log was cut");
+    assert!(!gone.is_empty(), "the old leader should have truncated its acks=1 records");
     let is_a_slice = |value: &Vec<u8>| value.len() == 8 && value.starts_with(&[0, 0, 0, 1]);
     assert!(gone.values().all(is_a_slice), "{gone:?}");
     cluster.end_clients(&history);

@@ -1,12 +1,13 @@
-//! Followers that were away: how soon they hold everything again, by which way, and what they ask of the bucket for it.
+//! Follower catch-up after an outage: how long it takes, which replication path it uses, and how many GET requests it
+//! costs.
 //!
-//! Time is virtual, so its bounds are those of round trips: what a network or a disk can carry is not simulated.
+//! Time is virtual, so the bounds reflect round trips only. Network and disk bandwidth are not simulated.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::sim::Crash;
 use sakia_remote::cost::Verb;
+use sakia_io::sim::{Crash, sample_seeds};
 
 use crate::cluster::{Cluster, Shape};
 use crate::control::write_all;
@@ -18,24 +19,25 @@ use crate::{checks, control, producer};
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// Mean pause of the writer of each partition: most objects hold a slice of the first, few one of the last.
+/// Mean pause between the batches of each partition. Most objects have a slice of the first partition, and few of the
+/// last.
 const PAUSES_MS: [u64; 4] = [50, 200, 1000, 5000];
 
-/// Two brokers, of which one is away and comes back under load.
+/// Two brokers under load, one of which the test stops and restarts.
 struct Rig {
     cluster: Cluster,
     history: Rc<History>,
     topic: &'static str,
 }
 
-/// What it took until the follower was in sync again.
+/// The cost of a follower's catch-up.
 #[derive(Debug)]
 struct CatchUp {
     took: Duration,
-    /// Objects that it lacked.
+    /// Number of objects uploaded since the follower went down.
     objects: u64,
     gets: u64,
-    /// Record bytes from the leader.
+    /// Record bytes sent by direct replication.
     bytes: u64,
 }
 
@@ -43,9 +45,9 @@ impl Rig {
     fn new(seed: u64, shape: &Shape) -> Self {
         let cluster = Cluster::started(seed, shape);
         let kafka = Kafka::new("admin", &cluster.hosts());
-        let count = i32::try_from(PAUSES_MS.len()).expect("a few");
+        let count = i32::try_from(PAUSES_MS.len()).expect("value fits the target type");
         let creating = async move { kafka.create_topic("behind", count, 2, &[]).await };
-        cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("a topic is created");
+        cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("topic creation timed out");
         let places: Vec<Place> = (0..count).map(|partition| ("behind".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &places);
         let history = History::new();
@@ -60,16 +62,17 @@ impl Rig {
         Self { cluster, history, topic: "behind" }
     }
 
-    /// Record bytes that the first broker has sent to the other one.
+    /// Returns the record bytes that the first broker has sent by direct replication.
     fn record_bytes(&self) -> u64 {
         self.cluster.brokers[0].metric("kafka_server_brokertopicmetrics_replicationbytesout_total", self.topic)
     }
 
-    /// The second broker is away for so long, and comes back.
+    /// Kills the second broker, restarts it after `downtime`, and measures its catch-up.
     fn come_back_after(&mut self, away: Duration) -> CatchUp {
         let (leader, follower) = (0, 1);
         self.cluster.crash_broker(follower, Crash::Kill);
-        let sequence = |cluster: &Cluster| cluster.last_object(leader).expect("it has put some").1;
+        let sequence =
+            |cluster: &Cluster| cluster.last_object(leader).expect("broker should have uploaded a WAL object").1;
         let objects = sequence(&self.cluster);
         self.cluster.world.run_for(away);
         let gets = self.cluster.bucket.ledger().attempts(Verb::Get);
@@ -79,7 +82,7 @@ impl Rig {
         let lacks = |name| node.metric(name, "");
         while lacks("kafka_server_replicamanager_underreplicatedpartitions") > 0 {
             self.cluster.world.run_for(LOOK_EVERY);
-            assert!(self.cluster.world.now() - began < PATIENCE, "the follower does not come back in sync");
+            assert!(self.cluster.world.now() - began < PATIENCE, "the follower did not rejoin the ISR");
         }
         CatchUp {
             took: self.cluster.world.now() - began,
@@ -95,7 +98,7 @@ impl Rig {
 }
 
 #[test]
-fn a_follower_that_was_away_for_ten_minutes_is_in_sync_in_seconds_and_reads_each_object_once() {
+fn follower_catches_up_on_ten_minutes_in_seconds_and_reads_each_object_once() {
     for shards in [1, 2] {
         let mut rig = Rig::new(71, &Shape { shards, ..Shape::default() });
         rig.cluster.world.run_for(Duration::from_secs(1));
@@ -103,14 +106,17 @@ fn a_follower_that_was_away_for_ten_minutes_is_in_sync_in_seconds_and_reads_each
         assert!(back.objects > 10_000, "{back:?}");
         assert!(back.took < Duration::from_secs(2), "{back:?}");
         assert!(back.gets * 100 <= back.objects * 105, "{back:?}");
-        assert!(back.bytes < 10_000, "{back:?}: what no object of this leadership holds");
+        assert!(
+            back.bytes < 10_000,
+            "{back:?}: only records outside this leader epoch's objects should be sent directly"
+        );
         rig.finish();
     }
 }
 
-/// Objects are kept for an hour, and not named in their last five minutes.
+/// Objects are retained for an hour, and the leader stops referencing them five minutes before they expire.
 #[test]
-fn a_follower_that_was_away_for_an_hour_gets_the_first_minutes_from_its_leader_and_the_rest_from_the_bucket() {
+fn follower_down_for_an_hour_fetches_only_oldest_records_directly() {
     let mut rig = Rig::new(73, &Shape::default());
     rig.cluster.world.run_for(Duration::from_secs(1));
     let back = rig.come_back_after(Duration::from_hours(1));
@@ -122,16 +128,16 @@ fn a_follower_that_was_away_for_an_hour_gets_the_first_minutes_from_its_leader_a
 }
 
 #[test]
-fn a_follower_that_was_away_gets_no_record_bytes_of_hundreds_of_partitions() {
-    // Room for 7,700 slices as they came: 38 objects with one of each partition that is written to.
+fn catch_up_of_hundreds_of_partitions_uses_only_remote_wal() {
+    // This index fits 7,700 uncompacted slice entries, which is 38 objects with a slice of every active partition.
     let settings = vec![("memory.wal.index.bytes", (1 << 20).to_string())];
     let cluster = Cluster::started(72, &Shape { settings, ..Shape::default() });
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(control::TOPIC, 400, 2, &[]).await };
-    cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("topic creation timed out");
     let places: Vec<Place> = (0..400).map(|partition| (control::TOPIC.to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &places);
-    // The broker that stays leads half of them.
+    // The surviving broker leads half of the partitions.
     let writing = write_all(Kafka::new("writer", &cluster.hosts()), cluster.brokers[0].id, Duration::from_secs(2));
     cluster.world.spawn_client(&cluster.outside, writing);
     cluster.world.run_for(Duration::from_secs(1));
@@ -139,12 +145,12 @@ fn a_follower_that_was_away_gets_no_record_bytes_of_hundreds_of_partitions() {
     let before = rig.record_bytes();
     let back = rig.come_back_after(Duration::from_mins(10));
     assert!(back.objects >= 290, "{back:?}");
-    assert_eq!(back.bytes, before, "{back:?}: everything is in the bucket");
+    assert_eq!(back.bytes, before, "{back:?}: all records should come from the remote WAL");
 }
 
 #[test]
-fn a_bucket_that_fails_now_and_then_leaves_no_gap_between_references_and_bytes() {
-    for seed in 1..=10 {
+fn catch_up_with_flaky_bucket_mixes_both_paths_without_gaps() {
+    for seed in sample_seeds(1..=10) {
         let mut rig = Rig::new(seed, &Shape::default());
         rig.cluster.world.run_for(Duration::from_secs(1));
         rig.cluster.bucket.change_faults(|faults| {
@@ -153,7 +159,7 @@ fn a_bucket_that_fails_now_and_then_leaves_no_gap_between_references_and_bytes()
             faults.turned_gets_per_mille = 100;
         });
         let back = rig.come_back_after(Duration::from_secs(30));
-        assert!(back.gets > 100 && back.bytes > 1000, "seed {seed}: {back:?}, both ways are needed");
+        assert!(back.gets > 100 && back.bytes > 1000, "seed {seed}: both replication paths should be used: {back:?}");
         rig.finish();
     }
 }

@@ -1,10 +1,14 @@
-//! What must hold of a cluster at rest, and how it is brought there: everything healed, everybody in sync, nothing under way.
+//! Final checks of a run: heals all faults, waits until the cluster is idle and in sync, and verifies these invariants
+//! (docs/design/invariants.md):
 //!
-//! DESIGN 13: every assigned replica is there and holds the same bytes (2); every record that was acknowledged with acks=all is there, once
-//! and in its producer's order, and no record is there twice (1, 4, 5); what consumers saw is what stands in the log, and who comes late is
-//! given all of it (3); the bucket still holds what it alone confirms (6, `confirmed`); what logs and bucket hold passes its checks, and
-//! nothing is there that nobody sent (7); the bucket's ledger lies between what brokers sent and what was answered (9). That no clock decides
-//! what is lost (10): the same, while clocks jump and drift (`clocks`).
+//! - Every assigned replica exists and holds the same bytes.
+//! - Every record acknowledged with acks=all is present in its producer's order, and no record is duplicated.
+//! - The log matches what consumers saw, and a new consumer can read all of it.
+//! - The remote WAL still holds the records for which it is the only durable copy (`wal_checker`).
+//! - Logs and WAL objects pass validation, and contain only records that a producer sent.
+//! - The object store's request count lies between the numbers of requests that brokers completed and sent.
+//!
+//! The `clocks` tests run the same checks under clock jumps and drift, to show that durability does not depend on time.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -29,20 +33,20 @@ use crate::kafka::Kafka;
 use crate::scenario::IN_TIER;
 use crate::{confirmed, creations};
 
-/// Longer than any chain of timeouts in a healed cluster: sessions, lags, breakers, retries.
+/// Exceeds any chain of timeouts in a healed cluster: broker sessions, replica lag, circuit breakers and retries.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Records of a replica's log, and its bytes.
+/// The contents of a replica's log, as read from its disk.
 pub struct Replica {
     pub bytes: Vec<u8>,
     pub start: i64,
     pub end: i64,
     pub values: BTreeMap<i64, Bytes>,
-    /// What stands behind its last whole batch, or is missing before the first, if that is something.
+    /// Describes why the log is incomplete: bytes follow its last whole batch, or a backfill is still in progress.
     pub rest: Option<String>,
 }
 
-/// Waits until every replica of these partitions is in sync.
+/// Waits until every replica of these partitions is in the ISR.
 pub fn wait_full_isr(cluster: &Cluster, places: &[Place]) {
     let kafka = Kafka::new("waiting", &cluster.hosts());
     let wanted = places.to_vec();
@@ -54,11 +58,11 @@ pub fn wait_full_isr(cluster: &Cluster, places: &[Place]) {
         }
     });
     if let Err(stalled) = waited {
-        panic!("not every replica of {places:?} came back in sync: {stalled}\n{}", describe(cluster, places));
+        panic!("replicas of {places:?} did not rejoin the ISR: {stalled}\n{}", describe(cluster, places));
     }
 }
 
-/// Whether brokers say, now, that every replica is in sync.
+/// Returns whether the current metadata lists every replica as in sync.
 pub fn all_in_sync(cluster: &Cluster, places: &[Place]) -> bool {
     let kafka = Kafka::new("looking", &cluster.hosts());
     let wanted = places.to_vec();
@@ -74,13 +78,13 @@ pub fn all_in_sync(cluster: &Cluster, places: &[Place]) -> bool {
 }
 
 async fn is_in_sync(kafka: &Kafka, place: &Place) -> bool {
-    // Every broker is asked in turn: one that has older metadata may not know yet who left.
+    // Query two brokers, because one with stale metadata may not know yet that the ISR has shrunk.
     for _ in 0..2 {
         if kafka.refresh(&[&place.0]).await.is_err() {
             return false;
         }
         let Some(topic) = kafka.topic(&place.0) else { return false };
-        let view = &topic.partitions[usize::try_from(place.1).expect("not negative")];
+        let view = &topic.partitions[usize::try_from(place.1).expect("index is not negative")];
         if view.leader.is_none() || view.isr.len() < view.replicas.len() {
             return false;
         }
@@ -98,17 +102,18 @@ fn describe(cluster: &Cluster, places: &[Place]) -> String {
                 asking.refresh(&[&topic]).await.is_ok()
             });
             let view = kafka.topic(&place.0).filter(|_| matches!(asked, Ok(true)));
-            let view = view.map(|topic| topic.partitions[usize::try_from(place.1).expect("not negative")].clone());
-            lines += &format!("{host} says of {place:?}: {view:?}\n");
+            let view =
+                view.map(|topic| topic.partitions[usize::try_from(place.1).expect("index is not negative")].clone());
+            lines += &format!("metadata of {place:?} on {host}: {view:?}\n");
         }
     }
     for place in places {
         for node in &cluster.brokers {
             match read_replica(node, place) {
                 Some(Replica { start, end, rest, .. }) => {
-                    lines += &format!("{place:?} on {}: {start}..{end}, then {rest:?}\n", node.id);
+                    lines += &format!("{place:?} on {}: {start}..{end}, incomplete: {rest:?}\n", node.id);
                 }
-                None => lines += &format!("{place:?} on {}: nothing\n", node.id),
+                None => lines += &format!("{place:?} on {}: no log\n", node.id),
             }
         }
     }
@@ -118,12 +123,12 @@ fn describe(cluster: &Cluster, places: &[Place]) -> String {
     lines
 }
 
-/// Number of the broker that leads the partition, by somebody's metadata.
+/// Returns the index in `cluster.brokers` of the partition's leader, according to any broker.
 pub fn leader_of(cluster: &Cluster, place: &Place) -> usize {
     leader_told_by(cluster, &cluster.hosts(), place)
 }
 
-/// The same, by the metadata of one of these brokers.
+/// Like [`leader_of`], but queries only `hosts`.
 pub fn leader_told_by(cluster: &Cluster, hosts: &[String], place: &Place) -> usize {
     let kafka = Kafka::new("asking", hosts);
     let wanted = place.clone();
@@ -131,18 +136,18 @@ pub fn leader_told_by(cluster: &Cluster, hosts: &[String], place: &Place) -> usi
         loop {
             let _ = kafka.refresh(&[&wanted.0]).await;
             let topic = kafka.topic(&wanted.0);
-            let index = usize::try_from(wanted.1).expect("not negative");
+            let index = usize::try_from(wanted.1).expect("index is not negative");
             if let Some(leader) = topic.and_then(|topic| topic.partitions[index].leader) {
                 return leader;
             }
             sleep(Duration::from_millis(20)).await;
         }
     });
-    let id = found.expect("somebody leads");
-    cluster.brokers.iter().position(|node| node.id == id).expect("a broker of this cluster")
+    let id = found.expect("partition should have a leader");
+    cluster.brokers.iter().position(|node| node.id == id).expect("broker should belong to the cluster")
 }
 
-/// Heals everything, lets clients finish, and checks what must hold in the end.
+/// Heals all faults, waits for the clients to finish, and runs the final checks.
 pub fn finish(cluster: &mut Cluster, history: &Rc<History>, consumers: &[Rc<Consumer>]) {
     cluster.heal();
     history.is_over.set(true);
@@ -150,7 +155,7 @@ pub fn finish(cluster: &mut Cluster, history: &Rc<History>, consumers: &[Rc<Cons
     let ended = cluster.world.run_until(RECOVERS_WITHIN, |_| running.running.get() == 0);
     let places: Vec<Place> = history.partitions.borrow().keys().cloned().collect();
     if let Err(stalled) = ended {
-        panic!("{} producers do not end: {stalled}\n{}", history.running.get(), describe(cluster, &places));
+        panic!("{} producers did not finish: {stalled}\n{}", history.running.get(), describe(cluster, &places));
     }
     wait_full_isr(cluster, &places);
     creations::check(cluster, history, RECOVERS_WITHIN);
@@ -159,7 +164,7 @@ pub fn finish(cluster: &mut Cluster, history: &Rc<History>, consumers: &[Rc<Cons
         let end = ends[consumer.place()];
         let reached = cluster.world.run_until(RECOVERS_WITHIN, |_| consumer.position.get() >= end);
         if let Err(stalled) = reached {
-            panic!("{} stands at {} of {end}: {stalled}", consumer.name(), consumer.position.get());
+            panic!("{} is stuck at offset {} of {end}: {stalled}", consumer.name(), consumer.position.get());
         }
     }
     if let Some(prefixes) = &*history.prefixes.borrow() {
@@ -182,22 +187,23 @@ pub fn finish(cluster: &mut Cluster, history: &Rc<History>, consumers: &[Rc<Cons
     }
 }
 
-/// Leaders give everything to somebody who comes late, from wherever it is by now: segments that were closed, recovered or cut, the slow
-/// store.
+/// Checks that a new consumer can read the whole log from the leader, including segments that were rolled, recovered,
+/// truncated or tiered.
 fn read_late(cluster: &Cluster, history: &Rc<History>, place: &Place, end: i64) {
     let consumer = Consumer::new(Kafka::new("late", &cluster.hosts()), history.clone(), place, Source::Leader);
     consumer.position.set(history.with(place, |partition| partition.start));
     let reading = cluster.world.spawn_client(&cluster.outside, consumer.clone().run());
     let reached = cluster.world.run_until(RECOVERS_WITHIN, |_| consumer.position.get() >= end);
     if let Err(stalled) = reached {
-        panic!("late, {} stands at {} of {end}: {stalled}", consumer.name(), consumer.position.get());
+        panic!("new {} is stuck at offset {} of {end}: {stalled}", consumer.name(), consumer.position.get());
     }
     drop(reading);
 }
 
-/// Disks of a tiered log begin at different segments: what all hold is compared, and what was read from the store stands for the rest.
+/// Makes the replicas of a tiered partition comparable. Their local logs start at different offsets, so this trims the
+/// bytes to the common range and fills in older values from the history.
 fn complete(replicas: &mut [(i32, Replica)], history: &History, place: &Place) {
-    let all_hold = replicas.iter().map(|(_, replica)| replica.start).max().expect("there are replicas");
+    let all_hold = replicas.iter().map(|(_, replica)| replica.start).max().expect("partition should have replicas");
     for (_, replica) in replicas {
         let common = scan(&replica.bytes).find(|batch| batch.header.base_offset.get() >= all_hold);
         let before = common.map_or(replica.bytes.len(), |batch| batch.position);
@@ -210,14 +216,14 @@ fn complete(replicas: &mut [(i32, Replica)], history: &History, place: &Place) {
     }
 }
 
-/// High watermark of each partition, once nothing lies above it.
+/// Returns the high watermark of each partition, retrying until its leader responds.
 fn wait_ends(cluster: &Cluster, places: &[Place]) -> BTreeMap<Place, i64> {
     let kafka = Kafka::new("ends", &cluster.hosts());
     let wanted = places.to_vec();
     let ends = cluster.world.block_on(&cluster.outside, RECOVERS_WITHIN, async move {
         let mut ends = BTreeMap::new();
         for place in wanted {
-            let index = usize::try_from(place.1).expect("not negative");
+            let index = usize::try_from(place.1).expect("index is not negative");
             let end = loop {
                 let _ = kafka.refresh(&[&place.0]).await;
                 match kafka.offset(&place.0, index, LATEST).await {
@@ -229,10 +235,10 @@ fn wait_ends(cluster: &Cluster, places: &[Place]) -> BTreeMap<Place, i64> {
         }
         ends
     });
-    ends.unwrap_or_else(|stalled| panic!("nobody says where the logs end: {stalled}"))
+    ends.unwrap_or_else(|stalled| panic!("failed to list the latest offsets: {stalled}"))
 }
 
-/// The brokers that are to hold the partition, by somebody's metadata.
+/// Returns the brokers that are assigned a replica of the partition.
 pub fn assigned<'a>(cluster: &'a Cluster, place: &Place) -> Vec<&'a Node> {
     let kafka = Kafka::new("asking", &cluster.hosts());
     let wanted = place.clone();
@@ -240,16 +246,17 @@ pub fn assigned<'a>(cluster: &'a Cluster, place: &Place) -> Vec<&'a Node> {
         while kafka.refresh(&[&wanted.0]).await.is_err() {
             sleep(Duration::from_millis(20)).await;
         }
-        let topic = kafka.topic(&wanted.0).expect("it was just told");
-        topic.partitions[usize::try_from(wanted.1).expect("not negative")].replicas.clone()
+        let topic = kafka.topic(&wanted.0).expect("metadata should be available");
+        topic.partitions[usize::try_from(wanted.1).expect("index is not negative")].replicas.clone()
     });
-    let replicas = asked.expect("somebody knows who is assigned");
-    let node = |id| cluster.brokers.iter().find(|node| node.id == id).expect("a broker of this cluster");
-    // Clients are told of read replicas as well.
+    let replicas = asked.expect("metadata should be available");
+    let node = |id| cluster.brokers.iter().find(|node| node.id == id).expect("broker should belong to the cluster");
+    // Metadata responses also list read replicas.
     replicas.into_iter().map(node).filter(|node| !node.is_read_replica).collect()
 }
 
-/// The logs of all assigned replicas, once all of them end at the high watermark. A broker without its log fails.
+/// Waits until the logs of all assigned replicas end at the high watermark, and returns them. Panics on timeout, for
+/// example if a log is missing.
 fn wait_replicas(cluster: &Cluster, place: &Place) -> Vec<(i32, Replica)> {
     let assigned = assigned(cluster, place);
     let read = || -> Option<Vec<(i32, Replica)>> {
@@ -257,7 +264,7 @@ fn wait_replicas(cluster: &Cluster, place: &Place) -> Vec<(i32, Replica)> {
     };
     let mut end = 0;
     for _ in 0..100 {
-        // What was sent with acks=0 may still arrive.
+        // Records sent with acks=0 may still arrive, so refresh the high watermark.
         end = wait_ends(cluster, std::slice::from_ref(place))[place];
         let is_whole = |replica: &Replica| replica.end == end && replica.rest.is_none();
         match read() {
@@ -268,19 +275,19 @@ fn wait_replicas(cluster: &Cluster, place: &Place) -> Vec<(i32, Replica)> {
         }
     }
     panic!(
-        "the logs of {place:?} are not all there, do not end at the high watermark {end}, or hold something else than batches\n{}",
+        "a log of {place:?} is missing, does not end at the high watermark {end}, or has invalid bytes\n{}",
         describe(cluster, std::slice::from_ref(place))
     );
 }
 
-/// A replica's log as it stands on the disk; `None` if there is none.
+/// Reads a replica's log from its disk. Returns `None` if the partition directory does not exist.
 pub fn read_replica(node: &Node, place: &Place) -> Option<Replica> {
     let folder = format!("{FOLDER}/{}-{}", place.0, place.1);
     let disk = node.machine.disk();
     let names = disk.names(&folder).ok()?;
     let mut replica = Replica { bytes: Vec::new(), start: 0, end: 0, values: BTreeMap::new(), rest: None };
     for name in names.iter().filter(|name| name.ends_with(".log")) {
-        let content = disk.content(format!("{folder}/{name}")).expect("it is listed");
+        let content = disk.content(format!("{folder}/{name}")).expect("file or object should exist");
         let mut batches = scan(&content);
         for batch in batches.by_ref() {
             if replica.bytes.is_empty() {
@@ -289,24 +296,24 @@ pub fn read_replica(node: &Node, place: &Place) -> Option<Replica> {
             replica.end = batch.header.next_offset().get();
             replica.bytes.extend_from_slice(batch.bytes);
         }
-        // A write may be under way.
+        // The last batch is incomplete while a write is in flight.
         let end = batches.finish();
         if !matches!(end, ScanEnd::Complete | ScanEnd::Zeros) {
             replica.rest = Some(format!("{name}: {end}"));
         }
     }
     if names.iter().any(|name| name == "older-in-bucket") {
-        replica.rest = Some("what came before it is on its way back".to_owned());
+        replica.rest = Some("backfill is in progress".to_owned());
     }
     let read = for_each_record(&replica.bytes, 64 << 20, |placed| {
         let value = placed.record.value.map_or_else(Bytes::new, Bytes::copy_from_slice);
-        assert!(replica.values.insert(placed.offset.get(), value).is_none(), "an offset is there once");
+        assert!(replica.values.insert(placed.offset.get(), value).is_none(), "duplicate offset in the log");
     });
-    read.expect("scanned batches are right");
+    read.expect("scanned batches should be valid");
     Some(replica)
 }
 
-/// DESIGN 13.2.
+/// Checks that all replicas hold identical bytes.
 fn check_replicas(place: &Place, replicas: &[(i32, Replica)]) {
     let (first, model) = &replicas[0];
     for (broker, replica) in &replicas[1..] {
@@ -317,18 +324,20 @@ fn check_replicas(place: &Place, replicas: &[(i32, Replica)]) {
         let differs =
             differs.map(|(offset, value)| (*offset, name_of(value), replica.values.get(offset).map(|v| name_of(v))));
         panic!(
-            "{place:?} differs on brokers {first} and {broker}; the first other record: {differs:?} (none: batches)"
+            "{place:?} differs on brokers {first} and {broker}; first differing record: {differs:?} (None if \
+                 only batch framing differs)"
         );
     }
 }
 
-/// DESIGN 13.1, 13.3, 13.4, 13.5.
+/// Checks that the log contains every committed record, without duplicates, reordering or records that no producer
+/// sent.
 fn check_records(place: &Place, history: &PartitionHistory, replica: &Replica, holds: impl Fn(Promise) -> bool) {
     for (offset, value) in &history.committed {
         let found = replica.values.get(offset);
         assert!(
             found == Some(value),
-            "{place:?} at {offset} was committed as {} and is {:?} in the end",
+            "{place:?} at {offset} was committed as {} but the final log has {:?}",
             name_of(value),
             found.map(|found| name_of(found))
         );
@@ -349,20 +358,20 @@ fn check_records(place: &Place, history: &PartitionHistory, replica: &Replica, h
             None => false,
         };
         if let Some(pair) = numbers.windows(2).find(|pair| pair[0] >= pair[1] && !begins_anew(pair[1])) {
-            panic!("{place:?}: {writer} wrote {} and then {}: doubled or out of order", pair[0], pair[1]);
+            panic!("{place:?}: record {} of {writer} is followed by {}: duplicated or reordered", pair[0], pair[1]);
         }
         if promise.is_some_and(&holds) {
             let expected: Vec<u64> = (0..*sent).collect();
             let missing = expected.iter().find(|number| numbers.binary_search(number).is_err());
-            assert!(missing.is_none(), "{place:?}: {writer}:{missing:?} was acknowledged and is gone");
-            assert_eq!(numbers.len(), expected.len(), "{place:?}: {writer} wrote nothing else");
+            assert!(missing.is_none(), "{place:?}: {writer}:{missing:?} was acknowledged but is missing");
+            assert_eq!(numbers.len(), expected.len(), "{place:?}: unexpected records from {writer}");
         }
     }
-    assert!(written.is_empty(), "{place:?} holds records that nobody wrote: {:?}", written.keys());
+    assert!(written.is_empty(), "{place:?} has records from unknown producers: {:?}", written.keys());
 }
 
-/// DESIGN 13.7. Every object that a broker put is what its manifest says, down to the checksum of each batch, and each slice has
-/// one leader epoch (R5). Objects that the test damaged or put there are left out.
+/// Checks that every uploaded WAL object matches its manifest and batch checksums, and that each slice has a single
+/// leader epoch (R5). Skips objects that the test corrupted or injected.
 fn check_bucket(cluster: &Cluster) {
     let of_bucket = |bucket: &SimulatedBucket| -> Vec<_> {
         bucket.keys().into_iter().filter_map(|key| Some((bucket.object(&key)?, key))).collect()
@@ -376,12 +385,15 @@ fn check_bucket(cluster: &Cluster) {
             let bad = slices.iter().map(|slice| scan(&slice.bytes).finish()).find(|end| *end != ScanEnd::Complete);
             bad.map_or(Ok(slices.len()), |end| Err(end.to_string()))
         });
-        let slices = checked.unwrap_or_else(|why| panic!("the object {} fails its check: {why}", key.as_str()));
-        assert!(slices > 0, "the object {} holds nothing", key.as_str());
+        let slices = checked.unwrap_or_else(|why| panic!("{} is not a valid WAL object: {why}", key.as_str()));
+        assert!(slices > 0, "WAL object {} is empty", key.as_str());
     }
 }
 
-/// The slices of an object, if all of it passes its checks.
+/// Validates a whole WAL object and returns its slices.
+///
+/// # Errors
+/// A description of the first validation failure.
 pub fn open_whole(bytes: &Bytes) -> Result<Vec<SliceBytes>, String> {
     let length = u32::try_from(bytes.len()).map_err(|error| error.to_string())?;
     let (stream, sequence, prelude) = {
@@ -401,7 +413,8 @@ pub fn open_whole(bytes: &Bytes) -> Result<Vec<SliceBytes>, String> {
     open_object(&whole, bytes).map_err(|error| error.to_string())
 }
 
-/// DESIGN 13.9. Brokers look after old objects all the time: a moment is waited for in which nothing is under way.
+/// Checks that the request counts of the brokers and the object store agree. Garbage collection runs continuously, so
+/// this waits for a moment when no request is in flight.
 fn check_ledger(cluster: &Cluster) {
     let counts = |verb| {
         let answered: u64 = cluster.buckets.iter().map(|bucket| bucket.ledger().attempts(verb)).sum();
@@ -415,6 +428,6 @@ fn check_ledger(cluster: &Cluster) {
     let agreed = cluster.world.run_until(Duration::from_secs(1), |_| Verb::ALL.into_iter().all(agree));
     if agreed.is_err() {
         let wrong = Verb::ALL.into_iter().filter(|verb| !agree(*verb)).map(|verb| (verb.name(), counts(verb)));
-        panic!("the ledger and what brokers count: {:?}", wrong.collect::<Vec<_>>());
+        panic!("request counts of the object store and the brokers differ: {:?}", wrong.collect::<Vec<_>>());
     }
 }

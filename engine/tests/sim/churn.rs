@@ -1,8 +1,7 @@
-//! A topic that comes and goes under one name, while everything else goes on.
+//! A background workload that repeatedly creates and deletes a topic with the same name.
 //!
-//! Checked at once: a topic holds what was acknowledged since it was created, and nothing of the topics that had its name
-//! before (DESIGN 13.1, 13.3). It wants two replicas in sync, so a leader that has not heard of the deletion acknowledges
-//! nothing.
+//! It checks that the topic has every record acknowledged since its creation, and none from earlier topics of that
+//! name. The topic uses `min.insync.replicas=2`, so a leader that has missed the deletion cannot acknowledge anything.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -21,7 +20,7 @@ use crate::producer::encode;
 
 const BYTES_MAX: usize = 1 << 20;
 
-/// Creates, fills, reads and deletes the topic until the run is over; then it is left as it is.
+/// Creates, writes, reads and deletes the topic until the run ends. The last topic is not deleted.
 pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, name: String, wal: bool, mut random: Random) {
     let wal = wal.to_string();
     let configs = [("min.insync.replicas", "2"), ("remote.wal.storage.enable", wal.as_str())];
@@ -36,10 +35,20 @@ pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, name: String, wal: bool
         let read = until(&kafka, &name, async || read_all(&kafka, &name).await).await;
         for (offset, value) in &read {
             let of_this_life = value.starts_with(format!("life{life}:").as_bytes());
-            assert!(of_this_life, "{name} in life {life} holds {} at {offset}, at {:?}", name_of(value), now());
+            assert!(
+                of_this_life,
+                "generation {life} of {name} has stale record {} at offset {offset}, at {:?}",
+                name_of(value),
+                now()
+            );
         }
         for (offset, value) in &acknowledged {
-            assert!(read.get(offset) == Some(value), "{name}: {} at {offset} is gone, at {:?}", name_of(value), now());
+            assert!(
+                read.get(offset) == Some(value),
+                "{name}: {} at offset {offset} was lost, at {:?}",
+                name_of(value),
+                now()
+            );
         }
         if history.is_over.get() {
             break;
@@ -49,12 +58,12 @@ pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, name: String, wal: bool
     }
 }
 
-/// Tries until it is done, asking for metadata after each trouble.
+/// Retries `attempt` until it succeeds, refreshing the metadata after each failure.
 async fn until<T>(kafka: &Kafka, name: &str, attempt: impl AsyncFn() -> Result<T, Trouble>) -> T {
     loop {
         match attempt().await {
             Ok(done) => return done,
-            Err(trouble) => debug!(name, ?trouble, "again"),
+            Err(trouble) => debug!(name, ?trouble, "retrying"),
         }
         sleep(Duration::from_millis(30)).await;
         let _ = kafka.refresh(&[name]).await;
@@ -70,7 +79,7 @@ async fn produce(kafka: &Kafka, name: &str, value: &Bytes) -> Result<i64, Troubl
     Ok(row.base_offset)
 }
 
-/// Everything up to the high watermark, at the leader.
+/// Reads the partition from its leader, up to the high watermark.
 async fn read_all(kafka: &Kafka, name: &str) -> Result<BTreeMap<i64, Bytes>, Trouble> {
     let (id, view) = kafka.partition(name, 0).await?;
     let leader = view.leader.ok_or(Trouble::NoLeader)?;
@@ -83,11 +92,11 @@ async fn read_all(kafka: &Kafka, name: &str) -> Result<BTreeMap<i64, Bytes>, Tro
         checked(row.error_code)?;
         let records = row.records.unwrap_or_default();
         let seen = for_each_record(&records, BYTES_MAX, |placed| {
-            let value = Bytes::copy_from_slice(placed.record.value.expect("values were sent"));
+            let value = Bytes::copy_from_slice(placed.record.value.expect("records should have a value"));
             offset = placed.offset.get() + 1;
             values.insert(placed.offset.get(), value);
         });
-        seen.expect("what a broker sends is whole and right");
+        seen.expect("fetched batches should be valid");
     }
     Ok(values)
 }

@@ -1,7 +1,8 @@
-//! A cluster of one seed: its buckets, controllers, brokers in zones, each process on a machine of its own.
+//! A simulated cluster: object stores, controllers and brokers. Each process has its own machine, and each broker its
+//! own zone.
 //!
-//! Settings are those of `sakia dev` with shorter times, so that sessions, lags and fallbacks end within a run.
-//! A killed machine keeps its boot id, as a killed process does; one that lost its power has a new one (R3).
+//! The configuration is that of `sakia dev` with shorter timeouts, so that sessions, replica lag and fallbacks expire
+//! within a run. A machine keeps its boot ID when its process is killed, and gets a new one after a power loss (R3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -26,73 +27,73 @@ use sakia_store::{ObjectStore, SimulatedBucket, SimulatedStore};
 use crate::history::History;
 use crate::kafka::Kafka;
 
-/// The first controller; others have the next ids.
+/// Node ID of the first controller. Further controllers have consecutive IDs.
 const CONTROLLER: i32 = 9;
 pub const FOLDER: &str = "/data";
-/// What names of objects begin with, but for segments in the slow store.
+/// Key prefix of all remote WAL objects.
 const PREFIX: &str = "wal";
 
-/// How a process is made and what runs of it.
+/// A broker or controller: its machine, its configuration and its current process.
 pub struct Node {
     pub id: i32,
     pub machine: Machine,
-    /// It is assigned to nothing and copies everything.
+    /// A read replica has no assigned partitions and replicates all of them.
     pub is_read_replica: bool,
     settings: Arc<Settings>,
     running: Option<Running>,
-    /// Of the process that runs, or ran last.
+    /// Metrics of the current or most recent process.
     pub registry: Registry,
-    /// Of every process so far.
+    /// Object store metrics of every process that has run on this node.
     stores: Vec<StoreCounters>,
     boots: u64,
     is_booted: bool,
 }
 
-/// The cluster.
+/// All nodes and object stores of one simulation.
 pub struct Cluster {
     pub world: World,
-    /// The first of `buckets`; nearly always the only one.
+    /// The first of `buckets`. Most tests have only this one.
     pub bucket: SimulatedBucket,
-    /// As many as `remote.wal.storage.url` names.
+    /// One bucket per entry of `remote.wal.storage.url`.
     pub buckets: Vec<SimulatedBucket>,
-    /// The slow store of tiered storage.
+    /// The bucket for tiered storage.
     pub tier: SimulatedBucket,
     pub controllers: Vec<Node>,
     pub brokers: Vec<Node>,
-    /// Where clients run.
+    /// The machine on which clients run.
     pub outside: Machine,
-    /// Objects that the test has damaged, or put there.
+    /// Objects that the test has corrupted or injected. The final checks skip them.
     pub damaged: BTreeSet<ObjectKey>,
-    /// Of who reads the bucket beside the brokers.
+    /// Object store metrics of clients other than brokers.
     readers: Vec<StoreCounters>,
 }
 
-/// The name of an object in a stream.
+/// Returns the key of the object with this sequence number in a WAL stream.
 pub fn object_key(stream: &str, sequence: u64) -> ObjectKey {
     ObjectKey::new(&format!("{stream}/{sequence:020}"))
 }
 
-/// Whether an object only says which bucket it lies in.
+/// Returns whether `key` is a label object, which identifies its bucket and holds no records.
 pub fn is_label(key: &ObjectKey) -> bool {
     key.as_str().ends_with("/label")
 }
 
-/// How objects are named in a bucket that brokers use.
+/// Returns the key space that the brokers use in `bucket`.
 pub fn key_space(bucket: &SimulatedBucket) -> KeySpace {
-    let label = bucket.keys().into_iter().find(is_label).expect("whoever uses it has labelled it");
-    let incarnation = label.as_str().split('/').nth(1).expect("it lies behind the prefix");
+    let label = bucket.keys().into_iter().find(is_label).expect("a bucket in use should have a label");
+    let incarnation = label.as_str().split('/').nth(1).expect("the incarnation should follow the prefix");
     KeySpace::new(PREFIX, incarnation)
 }
 
-/// What differs from run to run.
+/// The size and configuration of a cluster.
 #[derive(Clone, Debug)]
 pub struct Shape {
     pub controllers: usize,
     pub brokers: usize,
-    /// More brokers, behind the others, each in a zone of its own.
+    /// Number of read replicas. They come last in `Cluster::brokers`, each in its own zone.
     pub read_replicas: usize,
     pub shards: usize,
-    /// Over the settings below.
+    /// Overrides of [`DEFAULT_CONFIGS`].
     pub settings: Vec<(&'static str, String)>,
 }
 
@@ -103,18 +104,18 @@ impl Default for Shape {
 }
 
 impl Cluster {
-    /// The machines of a cluster; nothing runs.
+    /// Creates the machines of a cluster without starting any process.
     pub fn new(seed: u64, shape: &Shape) -> Self {
         crate::trace::begin();
         let world = World::new(seed);
         let url = shape.settings.iter().rev().find(|(name, _)| *name == "remote.wal.storage.url");
-        let count = url.map_or(1, |(_, url)| zones::split(url).expect("a right setting").len());
+        let count = url.map_or(1, |(_, url)| zones::split(url).expect("URL should be valid").len());
         let buckets: Vec<_> = (0..count).map(|_| SimulatedBucket::new(world.random().next_u64())).collect();
         let controllers =
             controllers(shape).map(|(id, name)| Node::new(&world, id, &name, controller_settings(id, shape))).collect();
         let brokers = (1..=shape.brokers + shape.read_replicas)
             .map(|number| {
-                let id = i32::try_from(number).expect("a few brokers");
+                let id = i32::try_from(number).expect("value fits the target type");
                 let name = format!("az{number}");
                 let mut texts = broker_settings(id, &name, shape);
                 let is_read_replica = number > shape.brokers;
@@ -131,7 +132,8 @@ impl Cluster {
         Self { world, bucket, buckets, tier, controllers, brokers, outside, damaged, readers }
     }
 
-    /// A cluster whose processes were all started, and whose brokers serve: sooner, topics are placed as if some were down.
+    /// Starts all processes and waits until every broker is unfenced. A topic created earlier would be assigned as if
+    /// some brokers were down.
     pub fn started(seed: u64, shape: &Shape) -> Self {
         let mut cluster = Self::new(seed, shape);
         for number in 0..cluster.controllers.len() {
@@ -146,7 +148,10 @@ impl Cluster {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        cluster.world.block_on(&cluster.outside, Duration::from_secs(30), serving).expect("every broker serves");
+        cluster
+            .world
+            .block_on(&cluster.outside, Duration::from_secs(30), serving)
+            .expect("brokers did not start in time");
         cluster
     }
 
@@ -182,26 +187,26 @@ impl Cluster {
         node.running = Some(start_broker(start).expect("the machine is up"));
     }
 
-    /// Kills what runs on the broker's machine. Nothing if it is down.
+    /// Crashes the broker's machine. Does nothing if it is already down.
     pub fn crash_broker(&mut self, number: usize, crash: Crash) {
         self.brokers[number].crash(crash);
     }
 
-    /// The broker's machine loses its power, and its disk everything.
+    /// Powers off the broker's machine and erases its log directory.
     pub fn lose_disk(&mut self, number: usize) {
         self.crash_broker(number, Crash::PowerLoss);
         let machine = &self.brokers[number].machine;
         machine.up();
         let emptying = async move { fs::remove_dir_all(FOLDER.as_ref()).await };
         let emptied = self.world.block_on(machine, Duration::from_secs(10), emptying);
-        emptied.expect("nothing else runs there").expect("the disk works");
+        emptied.expect("disk operation timed out").expect("disk operation should succeed");
     }
 
     pub fn crash_controller(&mut self, number: usize, crash: Crash) {
         self.controllers[number].crash(crash);
     }
 
-    /// The controller that says it is the active one.
+    /// Returns the index of the controller whose metrics report it as active.
     pub fn active_controller(&self) -> Option<usize> {
         let is_active = |node: &Node| {
             node.running.is_some() && node.metric("kafka_controller_kafkacontroller_activecontrollercount", "") == 1
@@ -209,7 +214,7 @@ impl Cluster {
         self.controllers.iter().position(is_active)
     }
 
-    /// Asks a broker to stop and waits until it has. One that stands still goes on first.
+    /// Shuts a broker down cleanly and waits for it to exit. A paused broker is resumed first.
     pub fn stop_broker(&mut self, number: usize) {
         let node = &mut self.brokers[number];
         let Some(running) = node.running.take() else { return };
@@ -217,15 +222,16 @@ impl Cluster {
         let machine = node.machine.clone();
         machine.resume();
         let stopped = self.world.run_until(Duration::from_secs(30), |_| machine.running_shards() == 0);
-        stopped.expect("a broker stops when it is asked to");
+        stopped.expect("broker shutdown timed out");
     }
 
-    /// Whether a process was started there and not crashed or stopped.
+    /// Returns whether the broker was started and the test has not crashed or stopped it since.
     pub fn is_broker_up(&self, number: usize) -> bool {
         self.brokers[number].running.is_some()
     }
 
-    /// Starts everything that does not run, and heals everything.
+    /// Clears network, WAL bucket, disk and clock drift faults, resumes paused machines and starts every process that
+    /// is down.
     pub fn heal(&mut self) {
         self.world.network().heal_all();
         for bucket in &self.buckets {
@@ -239,7 +245,7 @@ impl Cluster {
         self.start_missing();
     }
 
-    /// Starts every process that does not run.
+    /// Starts every process that is not running.
     pub fn start_missing(&mut self) {
         for number in 0..self.controllers.len() {
             if self.controllers[number].running.is_none() || self.controllers[number].is_dead() {
@@ -252,7 +258,7 @@ impl Cluster {
         }
     }
 
-    /// Starts one broker, if it does not run.
+    /// Starts a broker unless it is already running.
     pub fn start_if_down(&mut self, number: usize) {
         if !self.is_broker_up(number) || self.brokers[number].is_dead() {
             self.brokers[number].crash(Crash::Kill);
@@ -260,12 +266,12 @@ impl Cluster {
         }
     }
 
-    /// What clients are told to begin with.
+    /// Returns the bootstrap hosts for clients.
     pub fn hosts(&self) -> Vec<String> {
         self.brokers.iter().map(|node| node.machine.name()).collect()
     }
 
-    /// Starts a client whose end the run waits for.
+    /// Spawns a client that must finish before the run can end.
     pub fn spawn_awaited(&self, history: &Rc<History>, client: impl Future<Output = ()> + 'static) -> Client<()> {
         history.running.set(history.running.get() + 1);
         let history = history.clone();
@@ -275,50 +281,50 @@ impl Cluster {
         })
     }
 
-    /// Tells clients to end, and waits until they have.
+    /// Signals the clients to stop and waits until they have.
     pub fn end_clients(&self, history: &History) {
         history.is_over.set(true);
         let ended = self.world.run_until(Duration::from_secs(60), |_| history.running.get() == 0);
-        ended.expect("clients end when they are told to");
+        ended.expect("clients did not stop in time");
     }
 
-    /// What brokers put into the first bucket, but for its label.
+    /// Returns the keys in the first bucket, excluding labels.
     pub fn objects(&self) -> Vec<ObjectKey> {
         self.bucket.keys().into_iter().filter(|key| !is_label(key)).collect()
     }
 
-    /// The stream of objects that a broker writes, or wrote last, and the number of its last object.
+    /// Returns the key prefix of the broker's latest WAL stream and the sequence number of its last object.
     pub fn last_object(&self, number: usize) -> Option<(String, u64)> {
         let id = format!("/wal/{}/", self.brokers[number].id);
         let keys: Vec<ObjectKey> = self.buckets.iter().flat_map(SimulatedBucket::keys).collect();
         let of_broker = keys.iter().map(ObjectKey::as_str).filter(|key| key.contains(&id));
         let parts = of_broker.map(|key| {
-            let (stream, sequence) = key.rsplit_once('/').expect("names of objects have slashes");
-            let (_, epoch) = stream.rsplit_once('/').expect("and a broker epoch");
-            let epoch: u64 = epoch.parse().expect("which is a number");
-            (epoch, sequence.parse().expect("they end with a number"), stream.to_owned())
+            let (stream, sequence) = key.rsplit_once('/').expect("key should contain a sequence number");
+            let (_, epoch) = stream.rsplit_once('/').expect("key should contain a broker epoch");
+            let epoch: u64 = epoch.parse().expect("value should be a number");
+            (epoch, sequence.parse().expect("sequence should be a number"), stream.to_owned())
         });
         parts.max().map(|(_, sequence, stream)| (stream, sequence))
     }
 
-    /// The buckets for somebody else than a broker.
+    /// Returns a client for each bucket, for use outside the brokers.
     pub fn bucket_readers(&mut self) -> Vec<Rc<dyn ObjectStore>> {
         let stores = clients(&self.buckets, "reader");
         self.readers.push(stores[0].counters());
         factory(stores)()
     }
 
-    /// A counter summed over the brokers that run.
+    /// Returns the sum of a metric over all brokers.
     pub fn metric(&self, name: &str, label: &str) -> u64 {
         self.brokers.iter().map(|node| node.metric(name, label)).sum()
     }
 
-    /// Disks of the brokers that partitions are assigned to.
+    /// Returns the machines of all brokers except read replicas.
     pub fn replica_disks(&self) -> Vec<Machine> {
         self.brokers.iter().filter(|node| !node.is_read_replica).map(|node| node.machine.clone()).collect()
     }
 
-    /// What brokers and other readers counted of their requests to the bucket: those that were answered, and all.
+    /// Returns the object store requests that brokers and other readers have counted.
     pub fn attempts(&self, verb: Verb) -> Attempts {
         let stores = self.brokers.iter().flat_map(|node| &node.stores).chain(&self.readers);
         let counts = stores.map(StoreCounters::counts);
@@ -329,7 +335,7 @@ impl Cluster {
     }
 }
 
-/// Requests to the bucket of one verb.
+/// Client-side counts of object store requests with one verb.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Attempts {
     pub answered: u64,
@@ -338,7 +344,7 @@ pub struct Attempts {
 
 impl Node {
     fn new(world: &World, id: i32, name: &str, texts: BTreeMap<String, String>) -> Self {
-        let (settings, _) = Settings::from_properties(&texts).expect("the simulator's settings are valid");
+        let (settings, _) = Settings::from_properties(&texts).expect("simulator configuration should be valid");
         Self {
             id,
             machine: world.machine(name),
@@ -352,9 +358,9 @@ impl Node {
         }
     }
 
-    /// Readies the machine for a process.
+    /// Boots the machine if necessary and resets the metrics for a new process.
     fn begin(&mut self, world: &World) {
-        assert!(self.running.is_none(), "one process at a time");
+        assert!(self.running.is_none(), "a process is already running on this node");
         if !self.machine.is_up() {
             self.machine.up();
         }
@@ -364,7 +370,7 @@ impl Node {
         self.registry = Registry::new();
     }
 
-    /// The kernel's name of this boot, where Linux has it.
+    /// Writes a new boot ID to the path at which Linux exposes it.
     fn boot(&mut self, world: &World) {
         self.boots += 1;
         self.is_booted = true;
@@ -373,7 +379,7 @@ impl Node {
             fs::create_dir_all("/proc/sys/kernel/random".as_ref()).await?;
             fs::replace_file("/proc/sys/kernel/random/boot_id".as_ref(), text.into_bytes()).await
         });
-        written.expect("nothing else runs there").expect("the disk works");
+        written.expect("disk operation timed out").expect("disk operation should succeed");
     }
 
     fn crash(&mut self, crash: Crash) {
@@ -386,7 +392,7 @@ impl Node {
         }
     }
 
-    /// It was started and has ended by itself.
+    /// Returns whether the process has exited or failed on its own.
     pub fn is_dead(&self) -> bool {
         self.running.as_ref().is_some_and(|running| running.has_failed() || self.machine.running_shards() == 0)
     }
@@ -395,7 +401,7 @@ impl Node {
         Arc::new(Named { machine: self.machine.name(), inner: self.machine.spawner() })
     }
 
-    /// The sum of a counter's series whose line contains `label`, as the metrics page shows it.
+    /// Returns the sum of the metric's series whose line in the Prometheus output contains `label`.
     pub fn metric(&self, name: &str, label: &str) -> u64 {
         let mut page = String::new();
         self.registry.render(&mut page);
@@ -403,11 +409,11 @@ impl Node {
             line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' '])) && line.contains(label)
         });
         let value = |line: &str| -> Option<u64> { line.rsplit(' ').next().and_then(|value| value.parse().ok()) };
-        series.map(|line| value(line).unwrap_or_else(|| panic!("no whole number: {line}"))).sum()
+        series.map(|line| value(line).unwrap_or_else(|| panic!("metric value is not an integer: {line}"))).sum()
     }
 }
 
-/// Names shards by their machine, for the trace.
+/// Prefixes shard names with the machine name, for log output.
 struct Named {
     machine: String,
     inner: Arc<dyn Spawner>,
@@ -419,7 +425,7 @@ impl Spawner for Named {
     }
 }
 
-/// Clients of all buckets that count together.
+/// Returns a client for each bucket. The clients share one set of metrics.
 fn clients(buckets: &[SimulatedBucket], name: &str) -> Vec<SimulatedStore> {
     let first = buckets[0].client(name);
     let others = buckets[1..].iter().map(|bucket| bucket.client(name).counting_with(&first));
@@ -436,7 +442,7 @@ fn factory(stores: Vec<SimulatedStore>) -> StoreFactory {
     })
 }
 
-/// Ids and names of the controllers.
+/// Returns the node ID and host name of each controller.
 fn controllers(shape: &Shape) -> impl Iterator<Item = (i32, String)> {
     let name = |id| if id == CONTROLLER { "control".to_owned() } else { format!("control{id}") };
     (CONTROLLER..).take(shape.controllers).map(move |id| (id, name(id)))
@@ -453,7 +459,7 @@ fn texts(pairs: &[(&str, &str)], shape: &Shape) -> BTreeMap<String, String> {
     texts
 }
 
-/// For `remote.wal.storage.url`: a bucket for each of the first two zones.
+/// A value for `remote.wal.storage.url` with one bucket in each of the first two zones.
 pub const TWO_BUCKETS: &str = "az1=s3://sakia-az1/wal,az2=s3://sakia-az2/wal";
 
 const SHARED: &[(&str, &str)] = &[

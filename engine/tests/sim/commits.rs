@@ -1,8 +1,8 @@
-//! A consumer that only commits offsets, and reads back what its group holds.
+//! A background workload that commits offsets and reads them back.
 //!
-//! Checked: a group holds the last commit that was acknowledged, whatever happened to its coordinator (DESIGN 13.1). A commit
-//! that got no answer may still arrive, also after a later one. A coordinator that is cut off and was deposed tells what it held
-//! then until it hears of it, as in Kafka: what is told is asked for again while it is less.
+//! It checks that the group keeps its last acknowledged commit across coordinator failures. A commit without a response
+//! may still be applied, even after a later one. As in Kafka, a deposed coordinator that is partitioned from the
+//! cluster returns stale offsets, so the read is retried while the offset is too low.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -15,10 +15,10 @@ use tracing::debug;
 use crate::history::{History, Place};
 use crate::kafka::{Kafka, Trouble};
 
-/// Longer than any fault of a run lasts, and what follows it: sessions, retries.
+/// Exceeds the longest fault plus the session timeouts and retries that follow it.
 const OLD_VIEW_MAX: Duration = Duration::from_secs(15);
 
-/// Commits rising offsets until the run is over, then reads the last one back.
+/// Commits increasing offsets until the run ends, and verifies some of them, including the last.
 pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, group: String, place: Place, mut random: Random) {
     let mut acknowledged = -1;
     let mut unanswered = BTreeSet::new();
@@ -27,7 +27,7 @@ pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, group: String, place: P
             match kafka.commit(&group, &place, offset).await {
                 Ok(()) => break,
                 Err(trouble) => {
-                    debug!(group, offset, ?trouble, "commits again");
+                    debug!(group, offset, ?trouble, "retrying offset commit");
                     if matches!(trouble, Trouble::Unanswered(_)) {
                         unanswered.insert(offset);
                     }
@@ -41,7 +41,7 @@ pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, group: String, place: P
             let held = read_back(&kafka, &group, &place, acknowledged, &unanswered).await;
             assert!(
                 held == acknowledged || unanswered.contains(&held),
-                "{group} committed {acknowledged} and holds {held} at {:?}",
+                "{group} committed offset {acknowledged} but the coordinator returned {held} at {:?}",
                 now().as_duration()
             );
         }
@@ -52,8 +52,8 @@ pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, group: String, place: P
     }
 }
 
-/// What the group holds: what was acknowledged, or what is still told after a time in which every coordinator hears that it was
-/// deposed.
+/// Returns the group's committed offset. Retries a stale result for long enough that a deposed coordinator learns of
+/// its replacement.
 async fn read_back(
     kafka: &Rc<Kafka>,
     group: &str,
@@ -65,8 +65,8 @@ async fn read_back(
     loop {
         match kafka.committed(group, place).await {
             Ok(held) if held >= acknowledged || unanswered.contains(&held) || now() > deadline => return held,
-            Ok(held) => debug!(group, held, acknowledged, "asks again"),
-            Err(trouble) => debug!(group, ?trouble, "asks again"),
+            Ok(held) => debug!(group, held, acknowledged, "retrying offset fetch"),
+            Err(trouble) => debug!(group, ?trouble, "retrying offset fetch"),
         }
         sleep(Duration::from_millis(40)).await;
     }

@@ -1,10 +1,14 @@
-//! Looks into the buckets for what they confirm (`remote.wal.ack=object`). Disks hold the same, so neither logs nor consumers show that
-//! an object is missing, until somebody needs it.
+//! Checks that the remote WAL holds the records acknowledged with `remote.wal.ack=object`. The brokers' disks have the
+//! same records, so a missing object would otherwise go unnoticed until a failover needs it.
 //!
-//! Invariants: acks=all is answered once objects hold the records and all objects before these stand in their stream, since whoever leads
-//! next seals it at the first that is missing (R16, R18). They stay as long as nothing else holds them for good (R22, DESIGN 13.6): in the
-//! end a log is in the buckets from its start on, or from where the slow store ends, batch by batch as its leaderships wrote it.
-//! Cost: each object is read once while a run lasts, and once more for each partition in the end.
+//! Invariants:
+//!
+//! - acks=all succeeds only after the records and all earlier objects of their stream are durable, because the next
+//!   leader seals the stream at the first missing object (R16, R18).
+//! - Objects are kept while they are the only durable copy (R22). At the end of a run, the remote WAL holds every batch
+//!   from the log start offset, or from the end of tiered storage, in the leader epoch that wrote it.
+//!
+//! Each object is read once during the run, and once more per partition at the end.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,17 +34,17 @@ use crate::kafka::{Kafka, Trouble};
 const SECOND: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Gapless streams as far as they stand: up to the first number that is free or sealed.
+/// Reads each sequenced WAL stream up to its first missing object or seal.
 struct Streams {
     buckets: Vec<SimulatedBucket>,
     found: BTreeMap<StreamId, Stream>,
 }
 
-/// One of them.
+/// The read position in one stream.
 struct Stream {
     bucket: SimulatedBucket,
     space: KeySpace,
-    /// Numbers of the objects that were read.
+    /// Sequence numbers of the objects read so far.
     read: Range<u64>,
 }
 
@@ -49,12 +53,12 @@ impl Streams {
         Self { buckets: cluster.buckets.clone(), found: BTreeMap::new() }
     }
 
-    /// Looks for those that were begun since, and for the oldest object of each: the first may come after the second, and what is deleted goes
-    /// in its order.
+    /// Discovers new streams and the oldest object of each. The oldest object can change: uploads complete out of
+    /// order, and garbage collection deletes from the front.
     fn find(&mut self) {
         for bucket in &self.buckets {
             let keys = bucket.keys();
-            // Nobody has written to it yet.
+            // No broker has used this bucket yet.
             if !keys.iter().any(is_label) {
                 continue;
             }
@@ -76,7 +80,7 @@ impl Streams {
         }
     }
 
-    /// What stands there since the last look. An object that fails its check holds nothing for anybody.
+    /// Returns the slices of the objects added since the last call. A corrupt object contributes none.
     fn read_on(&mut self) -> Vec<SliceBytes> {
         let mut slices = Vec::new();
         for (id, Stream { bucket, space, read }) in &mut self.found {
@@ -90,12 +94,12 @@ impl Streams {
     }
 }
 
-/// What the buckets of a run hold, at the moment at which a client is told that they do.
+/// Checks the remote WAL at the moment when a producer receives an acknowledgement.
 pub struct Confirmed {
-    /// Topics that nobody else ever confirms, and that do not leave the buckets for the slow store.
+    /// Topics that use `remote.wal.ack=object` for the whole run and are not tiered.
     topics: BTreeSet<String>,
     streams: RefCell<Streams>,
-    /// Values by partition and offset. They name their writers, so topics need not be told apart.
+    /// Values by partition index and offset. Each value names its producer, so the key does not need the topic.
     held: RefCell<BTreeMap<(i32, i64), Vec<Bytes>>>,
 }
 
@@ -104,7 +108,7 @@ impl Confirmed {
         Self { topics, streams: RefCell::new(Streams::new(cluster)), held: RefCell::default() }
     }
 
-    /// acks=all was answered for these values.
+    /// Asserts that the remote WAL holds `values`, which were just acknowledged with acks=all.
     pub fn acknowledged(&self, place: &Place, base: i64, values: &[Bytes]) {
         if !self.topics.contains(&place.0) {
             return;
@@ -115,7 +119,7 @@ impl Confirmed {
         };
         assert!(
             are_there,
-            "{place:?} from {base} on ({:?}) is acknowledged, and the bucket does not hold it, at {:?}",
+            "{place:?} at offset {base} ({:?}) was acknowledged but is missing from the remote WAL, at {:?}",
             values.first().map(|value| name_of(value)),
             now().as_duration()
         );
@@ -129,15 +133,15 @@ impl Confirmed {
                 let value = placed.record.value.map_or_else(Bytes::new, Bytes::copy_from_slice);
                 held.entry((header.key.partition.get(), placed.offset.get())).or_default().push(value);
             });
-            read.expect("it has passed its check");
+            read.expect("slice was already validated");
         }
         let mut offsets = (base..).zip(values);
         offsets.all(|(offset, value)| held.get(&(partition, offset)).is_some_and(|found| found.contains(value)))
     }
 }
 
-/// What is committed lies in the buckets, if these are to confirm it. Where they were to do so only lately, they may still have to get what is
-/// older.
+/// Asserts that the remote WAL holds the committed log if the topic uses `remote.wal.ack=object`. Retries for a while,
+/// because older records may still be uploading after a recent config change.
 pub fn check(cluster: &Cluster, history: &History, place: &Place) {
     let mut lacking = lacks(cluster, history, place);
     for _ in 0..PATIENCE.as_secs() {
@@ -147,10 +151,10 @@ pub fn check(cluster: &Cluster, history: &History, place: &Place) {
         cluster.world.run_for(SECOND);
         lacking = lacks(cluster, history, place);
     }
-    assert_eq!(lacking, None, "{place:?}: the bucket does not hold what it is to confirm");
+    assert_eq!(lacking, None, "{place:?}: committed records are missing from the remote WAL");
 }
 
-/// The first offsets that are missing there.
+/// Returns the first range of committed offsets that is missing from the remote WAL.
 fn lacks(cluster: &Cluster, history: &History, place: &Place) -> Option<Range<Offset>> {
     let (kafka, asked) = (Kafka::new("bucket", &cluster.hosts()), place.clone());
     let asking = async move {
@@ -163,28 +167,29 @@ fn lacks(cluster: &Cluster, history: &History, place: &Place) -> Option<Range<Of
         }
     };
     let answered = cluster.world.block_on(&cluster.outside, PATIENCE, asking);
-    let (key, committed) = answered.expect("the leader answers")?;
+    let (key, committed) = answered.expect("leader should respond")?;
     let mut streams = Streams::new(cluster);
     streams.find();
     let mut slices = streams.read_on();
     slices.retain(|slice| slice.header.key == key);
-    // What was put again after others had confirmed may be cut otherwise: of slices that begin together the longest is kept.
+    // Records that were uploaded again after a period of replica acks may be sliced differently. Of the slices with the
+    // same base offset, the longest is kept.
     slices.sort_by_key(|slice| slice.header.next);
     let (mut next, end) = (committed.start.get(), committed.high_watermark.get());
     let mut log = Assembly::new(committed);
     slices.into_iter().for_each(|slice| log.offer(slice));
     while let Some(records) = log.take() {
-        next = history.read(place, "who leads next", next, end, &records);
+        next = history.read(place, "remote WAL reader", next, end, &records);
     }
     log.gap()
 }
 
-/// What the buckets are to hold of a partition; `None` if replicas confirm it.
+/// Returns the part of the log that the remote WAL must hold, or `None` if the topic uses replica acks.
 async fn wanted(kafka: &Kafka, (topic, partition): &Place) -> Result<Option<(PartitionKey, Committed)>, Trouble> {
     if kafka.setting(topic, "remote.wal.ack").await?.as_deref() != Some("object") {
         return Ok(None);
     }
-    let index = usize::try_from(*partition).expect("not negative");
+    let index = usize::try_from(*partition).expect("index is not negative");
     let mut committed = kafka.committed_log(topic, index).await?;
     let in_tier = Offset::new(kafka.offset(topic, index, LATEST_TIERED).await? + 1);
     committed.start = committed.start.max(in_tier);

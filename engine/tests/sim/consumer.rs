@@ -1,7 +1,7 @@
-//! Consumers that remember every value they saw.
+//! A consumer that records every value it reads in the [`History`], which fails the run if an offset ever has two
+//! values.
 //!
-//! Path: Fetch at the leader, at another replica, or wherever the leader sends a client of a zone (KIP-392) → `History`,
-//! which fails the run when an offset shows a second value.
+//! It fetches from the leader, from a follower, or from the preferred read replica for its zone (KIP-392).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -15,14 +15,13 @@ use tracing::debug;
 use crate::history::{History, Place};
 use crate::kafka::{Kafka, PartitionView, Read};
 
-/// From whom a consumer reads.
+/// The replica from which a consumer fetches.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Source {
-    /// The leader.
     Leader,
-    /// Another replica than the leader, where there is one.
+    /// A follower, or the leader if there is none.
     Follower,
-    /// Whom the leader names for a client of this zone.
+    /// The preferred read replica that the leader selects for this zone.
     Zone(String),
 }
 
@@ -33,13 +32,13 @@ pub struct Consumer {
     place: Place,
     source: Source,
     name: String,
-    /// The replica that the leader named.
+    /// The preferred read replica from the leader's last response.
     preferred: Cell<Option<i32>>,
-    /// The next offset.
+    /// The next offset to fetch.
     pub position: Cell<i64>,
-    /// Whether retention may take records before they are read: then it goes on where the log starts.
+    /// Whether to reset to the log start offset if retention deletes records before they are read.
     pub may_skip: Cell<bool>,
-    /// Records that came from another replica than the leader.
+    /// Number of records fetched from a replica other than the leader.
     pub from_followers: Cell<u64>,
 }
 
@@ -67,7 +66,7 @@ impl Consumer {
         &self.name
     }
 
-    /// Reads for ever.
+    /// Fetches until the task is dropped.
     pub async fn run(self: Rc<Self>) {
         loop {
             if !self.read_once().await {
@@ -78,9 +77,9 @@ impl Consumer {
         }
     }
 
-    /// One fetch; `false` if the metadata should be looked at.
+    /// Sends one fetch request. Returns `false` if the metadata should be refreshed.
     async fn read_once(&self) -> bool {
-        let index = usize::try_from(self.place.1).expect("not negative");
+        let index = usize::try_from(self.place.1).expect("index is not negative");
         let Ok((id, view)) = self.kafka.partition(&self.place.0, index).await else { return false };
         let Some(from) = self.choose(&view) else { return false };
         let rack = match &self.source {
@@ -93,7 +92,7 @@ impl Consumer {
         let row = match self.kafka.fetch(from, read).await {
             Ok(row) => row,
             Err(trouble) => {
-                debug!(consumer = self.name, ?trouble, "no answer");
+                debug!(consumer = self.name, ?trouble, "request failed");
                 return false;
             }
         };
@@ -109,11 +108,11 @@ impl Consumer {
                 return false;
             }
             code => {
-                debug!(consumer = self.name, code = code.name(), from, offset, "refused");
+                debug!(consumer = self.name, code = code.name(), from, offset, "fetch rejected");
                 let is_leader = view.leader == Some(from);
                 assert!(
                     code != ErrorCode::OffsetOutOfRange || !is_leader,
-                    "{} is told by the leader {from} (epoch {}) at {:?} that {offset} is out of range",
+                    "{}: leader {from} (epoch {}) reported at {:?} that offset {offset} is out of range",
                     self.name,
                     view.leader_epoch,
                     now().as_duration()
@@ -125,7 +124,8 @@ impl Consumer {
         let records = row.records.unwrap_or_default();
         let next = self.history.read(&self.place, &self.name, offset, row.high_watermark, &records);
         if view.leader != Some(from) {
-            self.from_followers.set(self.from_followers.get() + u64::try_from(next - offset).expect("it grows"));
+            self.from_followers
+                .set(self.from_followers.get() + u64::try_from(next - offset).expect("offsets only increase"));
         }
         self.position.set(next);
         true

@@ -1,4 +1,4 @@
-//! What replication sends between brokers beside record bytes, where many partitions are written all the time (DESIGN 12).
+//! Measures the replication traffic between brokers other than record bytes, with many active partitions.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,17 +13,17 @@ use crate::kafka::{Kafka, checked};
 use crate::producer;
 
 const PARTITIONS: i32 = 1000;
-/// What [`write_all`] writes to.
+/// The topic that [`write_all`] produces to.
 pub const TOPIC: &str = "busy";
-/// The window of a combined object: each holds about one batch of every partition.
+/// The combiner's upload interval, so that each object holds about one batch of every partition.
 const EVERY: Duration = Duration::from_millis(10);
-/// A record whose batch has 300 bytes.
+/// A value that results in a 300-byte batch.
 const VALUE: [u8; 230] = [7; 230];
 
-/// Writes one batch to each partition that the broker leads, again and again, for ever.
+/// Produces one batch per `interval` to each partition that `leader` leads, until the task is dropped.
 pub async fn write_all(kafka: Rc<Kafka>, leader: i32, every: Duration) {
-    kafka.refresh(&[TOPIC]).await.expect("the brokers are up");
-    let topic = kafka.topic(TOPIC).expect("it was created");
+    kafka.refresh(&[TOPIC]).await.expect("request should succeed");
+    let topic = kafka.topic(TOPIC).expect("metadata should be available");
     let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(&VALUE)]);
     assert_eq!(records.len(), 300);
     let led = (0..).zip(&topic.partitions).filter(|(_, view)| view.leader == Some(leader));
@@ -32,9 +32,10 @@ pub async fn write_all(kafka: Rc<Kafka>, leader: i32, every: Duration) {
     let request = ProduceRequest { transactional_id: None, acks: 1, timeout_ms: 1500, topic_data };
     let mut at = now();
     loop {
-        let answer = kafka.peer(leader).expect("it is known").call(&request, 13, Duration::from_secs(3)).await;
-        for row in &answer.expect("the broker is up").responses[0].partition_responses {
-            checked(row.error_code).expect("it leads");
+        let answer =
+            kafka.peer(leader).expect("metadata should be available").call(&request, 13, Duration::from_secs(3)).await;
+        for row in &answer.expect("request should succeed").responses[0].partition_responses {
+            checked(row.error_code).expect("the broker should still be the leader");
         }
         at = at + every;
         sleep_until(at).await;
@@ -43,16 +44,16 @@ pub async fn write_all(kafka: Rc<Kafka>, leader: i32, every: Duration) {
 
 #[test]
 fn control_bytes_of_a_thousand_active_partitions_are_below_two_percent() {
-    // The tail of every log is written to all the time.
+    // Every partition is active, so all log tails must fit in memory.
     let settings = vec![("memory.tail.bytes", (512 << 20).to_string())];
     let cluster = Cluster::started(51, &Shape { settings, ..Shape::default() });
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(TOPIC, PARTITIONS, 2, &[]).await };
     let created = cluster.world.block_on(&cluster.outside, Duration::from_secs(60), creating);
-    created.expect("a topic is created");
+    created.expect("topic creation timed out");
     let led = || cluster.metric("kafka_server_replicamanager_leadercount", "");
     let all_led = cluster.world.run_until(Duration::from_secs(60), |_| led() >= u64::from(PARTITIONS.unsigned_abs()));
-    all_led.expect("every partition is led");
+    all_led.expect("every partition should have a leader");
     for node in &cluster.brokers {
         let kafka = Kafka::new("writer", &cluster.hosts());
         cluster.world.spawn_client(&cluster.outside, write_all(kafka, node.id, EVERY));
@@ -72,7 +73,7 @@ fn control_bytes_of_a_thousand_active_partitions_are_below_two_percent() {
     let after = sent();
     let [control, records, bytes, fetches, objects] = std::array::from_fn(|figure| after[figure] - before[figure]);
     println!("{control} control bytes for {records} record bytes, {fetches} fetches for {objects} objects");
-    assert!(records > 10_000_000, "{records} bytes are not what was written");
-    assert_eq!(bytes, 0, "followers read the bucket");
+    assert!(records > 10_000_000, "only {records} record bytes were replicated");
+    assert_eq!(bytes, 0, "followers should replicate through the remote WAL");
     assert!(control * 50 <= records, "{control} control bytes for {records} record bytes");
 }

@@ -1,8 +1,8 @@
-//! Three controllers: what brokers and clients notice when the active one changes.
+//! Controller failover in a quorum of three, as seen by brokers and clients.
 
 use std::time::Duration;
 
-use sakia_io::sim::{Crash, World};
+use sakia_io::sim::{Crash, World, sample_seeds};
 
 use crate::checks;
 use crate::cluster::{Cluster, Shape};
@@ -15,17 +15,17 @@ fn create(cluster: &Cluster, name: &'static str, limit: Duration) {
     let kafka = Kafka::new("admin", &cluster.hosts());
     let created =
         cluster.world.block_on(&cluster.outside, limit, async move { kafka.create_topic(name, 1, 2, &[]).await });
-    created.unwrap_or_else(|stalled| panic!("{name} is not created: {stalled}"));
+    created.unwrap_or_else(|stalled| panic!("failed to create topic {name}: {stalled}"));
 }
 
 #[test]
-fn topics_are_created_seconds_after_the_active_controller_is_killed() {
+fn topic_creation_resumes_within_seconds_of_controller_failover() {
     let mut cluster = Cluster::started(1, &Shape { controllers: 3, ..Shape::default() });
     create(&cluster, "first", Duration::from_secs(10));
     for (name, next) in [("second", "third"), ("fourth", "fifth")] {
-        // The gauge is set every second.
+        // The active controller gauge is updated once per second.
         cluster.world.run_for(Duration::from_secs(2));
-        let active = cluster.active_controller().expect("one is active");
+        let active = cluster.active_controller().expect("a controller should be active");
         cluster.crash_controller(active, Crash::Kill);
         create(&cluster, name, Duration::from_secs(4));
         cluster.start_controller(active);
@@ -35,16 +35,16 @@ fn topics_are_created_seconds_after_the_active_controller_is_killed() {
 }
 
 #[test]
-fn a_new_active_controller_fences_nobody_who_is_there() {
+fn controller_failover_does_not_fence_live_brokers() {
     let mut cluster = Cluster::started(2, &Shape { controllers: 3, ..Shape::default() });
     create(&cluster, "first", Duration::from_secs(10));
     let place = ("first".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
     cluster.world.run_for(Duration::from_secs(2));
-    let active = cluster.active_controller().expect("one is active");
+    let active = cluster.active_controller().expect("a controller should be active");
     cluster.crash_controller(active, Crash::Kill);
     let has_another = |_: &World| cluster.active_controller().is_some();
-    cluster.world.run_until(Duration::from_secs(5), has_another).expect("another controller becomes active");
+    cluster.world.run_until(Duration::from_secs(5), has_another).expect("another controller should become active");
     for _ in 0..30 {
         cluster.world.run_for(Duration::from_millis(100));
         assert!(checks::all_in_sync(&cluster, std::slice::from_ref(&place)), "a broker was fenced");
@@ -52,8 +52,8 @@ fn a_new_active_controller_fences_nobody_who_is_there() {
 }
 
 #[test]
-fn a_leader_beside_a_controller_that_is_cut_off_is_replaced_and_loses_nothing() {
-    for seed in 1..=4 {
+fn leader_crash_while_active_controller_is_isolated_loses_no_records() {
+    for seed in sample_seeds(1..=4) {
         let steered = Steered::new(3, Required::Two).controllers(3);
         let steered = steered.during(1500..5000, &Fault::CutOffActiveController);
         let steered = steered.at(3000, Step::Happens(Fault::Kill(0))).at(5000, Step::Ends(Fault::Kill(0)));

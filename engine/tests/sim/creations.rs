@@ -1,4 +1,4 @@
-//! Topics that are created all the time, whichever controller is active: one that was acknowledged stays.
+//! A background workload that creates topics, to check that no acknowledged creation is lost in a controller failover.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::history::History;
 use crate::kafka::Kafka;
 
-/// Creates topics until the run is over.
+/// Creates topics until the run ends.
 pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, mut random: Random) {
     for number in 0.. {
         if history.is_over.get() {
@@ -24,7 +24,7 @@ pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, mut random: Random) {
     }
 }
 
-/// Every topic that was acknowledged is there, and has a leader.
+/// Asserts that every topic whose creation was acknowledged exists and has a leader.
 pub fn check(cluster: &Cluster, history: &History, limit: Duration) {
     let kafka = Kafka::new("counting", &cluster.hosts());
     let missing = Rc::new(RefCell::new(history.created.take()));
@@ -42,6 +42,6 @@ pub fn check(cluster: &Cluster, history: &History, limit: Duration) {
         }
     });
     if let Err(stalled) = found {
-        panic!("{:?} was created and is gone: {stalled}", missing.borrow().last());
+        panic!("topic {:?} was created but is missing: {stalled}", missing.borrow().last());
     }
 }

@@ -1,8 +1,8 @@
-//! Damaged bytes, from all sides: batches that a client sends, objects that lie in the bucket or were damaged on the way from it,
-//! batches on the way between brokers (DESIGN 13.7).
+//! Injects corruption into produced batches, stored WAL objects, GET responses and batches sent between brokers.
 //!
-//! None of them may reach a log, another object, or a consumer; `checks` and `history` see to it, here they are offered.
-//! Seeds draw the same (`draw`), but for what is damaged in the bucket itself; the tests here see that it is met.
+//! Corrupt bytes must never reach a log, another object or a consumer, which `checks` and `history` verify. Random
+//! scenarios inject the same faults, except for corruption of stored objects. These tests also assert that the
+//! corruption was actually encountered.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,14 +21,14 @@ use crate::kafka::{Kafka, ProducedTo};
 use crate::producer::encode;
 use crate::steered::{Load, Required, Steered};
 
-/// Where a batch says its format, behind offset, length and leader epoch.
+/// Position of a batch's magic byte, after the base offset, length and leader epoch.
 const MAGIC_AT: usize = LENGTH_END + 4;
 
-/// How often something is damaged.
+/// Interval between injected corruptions.
 const EVERY: Duration = Duration::from_millis(20);
 
 #[test]
-fn batches_that_were_damaged_on_their_way_are_refused() {
+fn corrupt_produced_batches_are_rejected() {
     let refused = Rc::new(Cell::new(0));
     let sent = refused.clone();
     Steered::new(2, Required::Two).run_beside(21, move |run| {
@@ -43,10 +43,10 @@ fn batches_that_were_damaged_on_their_way_are_refused() {
             run.cluster.spawn_awaited(&run.history, send_damaged(kafka, history, place, random, told));
         }
     });
-    assert!(refused.get() > 100, "only {} damaged batches were refused", refused.get());
+    assert!(refused.get() > 100, "only {} corrupt batches were rejected", refused.get());
 }
 
-/// Sends batches of which one bit was turned behind the length field, and hands on what it is told.
+/// Produces batches with one flipped bit after the length field, and passes each error code to `on_response`.
 pub async fn send_damaged(
     kafka: Rc<Kafka>,
     history: Rc<History>,
@@ -56,7 +56,7 @@ pub async fn send_damaged(
 ) {
     while !history.is_over.get() {
         sleep(EVERY).await;
-        let found = kafka.partition(&place.0, usize::try_from(place.1).expect("not negative")).await;
+        let found = kafka.partition(&place.0, usize::try_from(place.1).expect("index is not negative")).await;
         let Some((id, leader)) = found.ok().and_then(|(id, view)| Some((id, view.leader?))) else {
             let _ = kafka.refresh(&[&place.0]).await;
             continue;
@@ -73,14 +73,14 @@ pub async fn send_damaged(
                     continue;
                 }
             }
-            Err(trouble) => debug!(?trouble, "no answer"),
+            Err(trouble) => debug!(?trouble, "request failed"),
         }
         let _ = kafka.refresh(&[&place.0]).await;
     }
 }
 
-/// Turns a bit of so many of 1000 sends that hold a whole batch, in the first one of those, and counts them. Behind its length
-/// field: a frame stays a frame.
+/// Returns a network hook that corrupts `per_mille` of every 1,000 sends that contain a whole batch, and counts them in
+/// `count`. It flips a bit after the first batch's length field, so the framing stays intact.
 pub fn turning(per_mille: u64, mut random: Random, count: Rc<Cell<u64>>) -> Alter {
     Box::new(move |bytes| {
         if !random.chance(per_mille, 1000) {
@@ -88,14 +88,14 @@ pub fn turning(per_mille: u64, mut random: Random, count: Rc<Cell<u64>>) -> Alte
         }
         let begins = |at: &usize| bytes[at + MAGIC_AT] == 2 && scan(&bytes[*at..]).next().is_some();
         let begin = (0..bytes.len().saturating_sub(HEADER_LEN)).find(begins)?;
-        let len = scan(&bytes[begin..]).next().expect("it was just found").bytes.len();
+        let len = scan(&bytes[begin..]).next().expect("batch was just found").bytes.len();
         count.set(count.get() + 1);
         Some(turned(bytes, begin + checked_byte(len, &mut random), &mut random))
     })
 }
 
-/// A byte of a batch that its checksum covers, or of the checksum: before it lie leader epoch, which a leader sets, and magic,
-/// which it reads first.
+/// Returns the position of a random byte in the batch's CRC or in the range that the CRC covers. This excludes the
+/// leader epoch, which the leader overwrites, and the magic byte, which it reads first.
 fn checked_byte(len: usize, random: &mut Random) -> usize {
     MAGIC_AT + 1 + random.index(len - MAGIC_AT - 1)
 }
@@ -107,7 +107,7 @@ fn turned(bytes: &Bytes, at: usize, random: &mut Random) -> Bytes {
 }
 
 #[test]
-fn objects_that_were_damaged_in_the_bucket_are_replaced_by_bytes() {
+fn corrupt_stored_objects_trigger_fallback() {
     let mut fallbacks = 0;
     let mut damaged = 0;
     Steered::new(2, Required::Two).load(Load { writers: 2, ..Load::default() }).run_beside(22, |run| {
@@ -124,17 +124,17 @@ fn objects_that_were_damaged_in_the_bucket_are_replaced_by_bytes() {
             let written = run.cluster.world.block_on(&run.cluster.outside, EVERY, async move {
                 bucket.overwrite(&key, bytes);
             });
-            written.expect("it takes no time");
+            written.expect("task should complete immediately");
         }
         damaged = run.cluster.damaged.len();
         fallbacks = run.cluster.metric("sakia_wal_fallbacks_total", "object_unreadable");
     });
-    assert!(damaged > 100, "only {damaged} objects were damaged");
-    assert!(fallbacks > 0, "no follower met a damaged object");
+    assert!(damaged > 100, "only {damaged} objects were corrupted");
+    assert!(fallbacks > 0, "no follower read a corrupt object");
 }
 
 #[test]
-fn objects_that_come_with_a_turned_bit_are_read_again_or_replaced_by_bytes() {
+fn corrupt_get_responses_are_retried_or_trigger_fallback() {
     let mut fallbacks = 0;
     let mut references = 0;
     Steered::new(2, Required::Two).load(Load { writers: 2, ..Load::default() }).run_beside(23, |run| {
@@ -144,12 +144,12 @@ fn objects_that_come_with_a_turned_bit_are_read_again_or_replaced_by_bytes() {
         fallbacks = run.cluster.metric("sakia_wal_fallbacks_total", "object_unreadable");
         references = run.cluster.metric("sakia_references_out_total", "");
     });
-    assert!(fallbacks > 10, "{fallbacks} objects were turned twice");
-    assert!(references > 100, "{references} references were given: one bad reading is not the end of them");
+    assert!(fallbacks > 10, "only {fallbacks} objects were corrupt in both attempts");
+    assert!(references > 100, "only {references} references were sent; a corrupt read must not disable the remote WAL");
 }
 
 #[test]
-fn batches_with_a_turned_bit_from_another_broker_are_asked_for_again() {
+fn corrupt_replicated_batches_are_fetched_again() {
     let turned = Rc::new(Cell::new(0));
     let load = Load { writers: 2, ..Load::default() };
     let steered = Steered::new(2, Required::Two).config("remote.wal.storage.enable", "false").load(load);
@@ -164,10 +164,14 @@ fn batches_with_a_turned_bit_from_another_broker_are_asked_for_again() {
             run.cluster.world.network().alter_one_way(&brokers[from], &brokers[to], None);
         }
     });
-    assert!(turned.get() > 10, "only {} batches were turned", turned.get());
+    assert!(turned.get() > 10, "only {} batches were corrupted", turned.get());
 }
 
-/// Number of an object in its stream.
+/// Returns the sequence number of a WAL object.
 fn number_of(key: &ObjectKey) -> u64 {
-    key.as_str().rsplit('/').next().and_then(|number| number.parse().ok()).expect("names of objects end with a number")
+    key.as_str()
+        .rsplit('/')
+        .next()
+        .and_then(|number| number.parse().ok())
+        .expect("key should end with a sequence number")
 }

@@ -1,5 +1,5 @@
-//! Objects that a leader left which never comes back, where whoever looks after them has no replica (R22, R23): as long as somebody may need
-//! them they stay, and then they go.
+//! Garbage collection of the WAL streams of a leader that never returns, by a broker that has no replica of the
+//! partition (R22, R23). Objects must be kept while they may be needed, and deleted afterwards.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -22,14 +22,14 @@ const MINUTE: Duration = Duration::from_mins(1);
 const HOUR: Duration = Duration::from_hours(1);
 const DAY_MS: i64 = 24 * 3600 * 1000;
 
-/// Three brokers, two of which hold a topic that is written all the time, and whose records the bucket confirms.
+/// Three brokers and a continuously written topic with two replicas and `remote.wal.ack=object`.
 struct Rig {
     cluster: Cluster,
     history: Rc<History>,
     place: Place,
     leader: usize,
     follower: usize,
-    /// The third one.
+    /// The broker without a replica.
     outsider: usize,
 }
 
@@ -39,7 +39,7 @@ impl Rig {
         let kafka = Kafka::new("admin", &cluster.hosts());
         let configs = [configs, &[("remote.wal.ack", "object")]].concat();
         let creating = async move { kafka.create_topic("orders", 1, 2, &configs).await };
-        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
         let place = ("orders".to_owned(), 0);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
         let leader = checks::leader_of(&cluster, &place);
@@ -56,29 +56,30 @@ impl Rig {
         Self { cluster, history, place, leader, follower, outsider }
     }
 
-    /// Whether the outsider would be the one of those who are left that looks after what the leader leaves.
+    /// Returns whether the broker without a replica would be chosen to collect the leader's streams after the leader is
+    /// lost.
     fn would_outsider_clean(&self) -> bool {
         let left = [self.follower, self.outsider].map(|number| BrokerId::new(self.cluster.brokers[number].id));
         cleaner(&key_space(&self.cluster.bucket), &BTreeSet::from(left)) == Some(left[1])
     }
 
-    /// What names of the first leader's objects have in them.
+    /// Returns the key component that identifies the first leader's objects.
     fn folder(&self) -> String {
         format!("/gapless/{}/", self.cluster.brokers[self.leader].id)
     }
 
-    /// What the first leader put, and nobody deleted.
+    /// Counts the first leader's remaining objects.
     fn left(&self) -> usize {
         objects_below(&self.cluster, &self.folder())
     }
 
-    /// The same, with its checkpoint, and the seals that others put.
+    /// Counts the first leader's remaining objects, including checkpoints and seals.
     fn left_in_all(&self) -> usize {
         let folder = self.folder();
         self.cluster.bucket.keys().iter().filter(|key| key.as_str().contains(&folder)).count()
     }
 
-    /// Lets time pass until nothing is left of what the first leader put.
+    /// Waits until all of the first leader's objects are deleted.
     fn wait_until_gone(&self) {
         for _ in 0..60 {
             if self.left() == 0 {
@@ -90,17 +91,19 @@ impl Rig {
     }
 }
 
-/// Runs a test with clusters in which the outsider would clean: that depends on the names of objects, which are drawn.
+/// Runs `test` on two clusters in which the broker without a replica is the collector. The choice depends on the object
+/// keys, which vary with the seed.
 fn where_an_outsider_cleans(shape: &Shape, configs: &[(&'static str, &'static str)], test: fn(Rig)) {
     let rigs = (1..=20).map(|seed| Rig::new(seed, shape, configs)).filter(Rig::would_outsider_clean);
-    assert_eq!(rigs.take(2).map(test).count(), 2, "it is one of two");
+    assert_eq!(rigs.take(2).map(test).count(), 2, "about half of the seeds should qualify");
 }
 
 fn settings(pairs: &[(&'static str, &str)]) -> Vec<(&'static str, String)> {
     pairs.iter().map(|(name, value)| (*name, (*value).to_owned())).collect()
 }
 
-/// To a broker that hears nothing of the controller any more, another one is still gone, and a new topic does not exist.
+/// A broker that is disconnected from the controller still considers the other broker down, and does not know the new
+/// topic.
 #[test]
 pub fn a_cleaner_with_an_old_image_leaves_the_objects_of_a_new_topic() {
     let settings = settings(&[("remote.wal.retention.ms", "1000")]);
@@ -114,7 +117,7 @@ pub fn a_cleaner_with_an_old_image_leaves_the_objects_of_a_new_topic() {
     let [admin, kafka] = ["admin", "w0"].map(|name| Kafka::new(name, &cluster.hosts()[writer..]));
     let (place, history) = (("orders".to_owned(), 0), History::new());
     let creating = async move { admin.create_topic("orders", 1, 1, &[("remote.wal.ack", "object")]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let writing = Writing::steady(&place, "w0", Promise::All);
     cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), writing, cluster.world.random()));
     cluster.world.run_for(5 * SECOND);
@@ -124,9 +127,9 @@ pub fn a_cleaner_with_an_old_image_leaves_the_objects_of_a_new_topic() {
     confirmed::check(&cluster, &history, &place);
 }
 
-/// The copy of a read replica starts late, and says nothing of what others need.
+/// A read replica's log starts late, so its start offset says nothing about which objects the other replicas need.
 #[test]
-fn what_only_the_bucket_has_outlives_the_copy_of_a_read_replica() {
+fn read_replica_retention_does_not_delete_needed_objects() {
     let settings = settings(&[
         ("remote.wal.retention.ms", "1000"),
         ("remote.wal.read.replica.retention.ms", "1000"),
@@ -137,10 +140,11 @@ fn what_only_the_bucket_has_outlives_the_copy_of_a_read_replica() {
         rig.cluster.lose_disk(rig.leader);
         let last = rig.history.with(&rig.place, |partition| partition.committed.keys().next_back().copied());
         rig.cluster.world.run_for(12 * SECOND);
-        let copy = checks::read_replica(&rig.cluster.brokers[rig.outsider], &rig.place).expect("it copies the topic");
+        let copy = checks::read_replica(&rig.cluster.brokers[rig.outsider], &rig.place)
+            .expect("the read replica should have a log");
         assert!(
             Some(copy.start) > last,
-            "the copy starts at {}, and the first leader wrote up to {last:?}",
+            "the read replica starts at {}, but the first leader wrote up to {last:?}",
             copy.start
         );
         rig.cluster.lose_disk(rig.follower);
@@ -148,9 +152,10 @@ fn what_only_the_bucket_has_outlives_the_copy_of_a_read_replica() {
     });
 }
 
-/// The leader has the run before its own forgotten once retention has taken it; the outsider could not know.
+/// Only the new leader knows when retention has passed the previous WAL epoch, so it must remove that epoch from the
+/// metadata.
 #[test]
-fn what_a_lost_leader_put_goes_with_the_retention_of_the_next_one() {
+fn objects_of_lost_leader_expire_with_topic_retention() {
     let settings = settings(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
     let shape = Shape { brokers: 3, settings, ..Shape::default() };
     where_an_outsider_cleans(&shape, &[("retention.ms", "5000"), ("segment.ms", "1000")], |mut rig| {
@@ -161,9 +166,9 @@ fn what_a_lost_leader_put_goes_with_the_retention_of_the_next_one() {
     });
 }
 
-/// Rule: R16, R23. Whoever wrote there may have stood still, and must find that the next place is taken.
+/// R16, R23: The old writer may only be paused, and must find its next sequence number sealed when it resumes.
 #[test]
-fn seals_stand_for_a_day_of_the_bucket_and_then_nothing_is_left() {
+fn seals_are_deleted_after_one_day_of_bucket_time() {
     let settings = settings(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
     let shape = Shape { brokers: 3, settings, ..Shape::default() };
     let mut rig = Rig::new(1, &shape, &[("retention.ms", "5000"), ("segment.ms", "1000")]);
@@ -177,19 +182,19 @@ fn seals_stand_for_a_day_of_the_bucket_and_then_nothing_is_left() {
         rig.cluster.world.run_for(10 * SECOND);
         rig.left_in_all()
     };
-    assert!(look(Duration::ZERO) > 0, "only clocks of brokers say that a day is over");
-    assert!(look(23 * HOUR) > 0, "an hour is missing");
+    assert!(look(Duration::ZERO) > 0, "broker clocks alone must not expire seals");
+    assert!(look(23 * HOUR) > 0, "seals must be kept for 24 hours");
     assert_eq!(look(2 * HOUR), 0);
 }
 
-/// One broker, and a topic whose records the bucket confirms and nobody keeps for long. It is written all the time.
+/// Starts one broker with a continuously written topic that has object acks and a short retention.
 fn short_lived(seed: u64, segment_ms: &'static str) -> Cluster {
     let settings = settings(&[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
     let cluster = Cluster::started(seed, &Shape { brokers: 1, settings, ..Shape::default() });
     let kafka = Kafka::new("admin", &cluster.hosts());
     let configs = [("remote.wal.ack", "object"), ("retention.ms", "10000"), ("segment.ms", segment_ms)];
     let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let place = ("orders".to_owned(), 0);
     let history = History::new();
     let writing = Writing::steady(&place, "w0", Promise::All);
@@ -198,18 +203,19 @@ fn short_lived(seed: u64, segment_ms: &'static str) -> Cluster {
     cluster
 }
 
-/// A bit turns in the head of an object.
+/// Flips a bit in the header of an object.
 fn damage(cluster: &Cluster, key: &ObjectKey) {
-    let mut bytes = cluster.bucket.object(key).expect("it is listed").to_vec();
+    let mut bytes = cluster.bucket.object(key).expect("file or object should exist").to_vec();
     bytes[40] ^= 1;
     let (bucket, key) = (cluster.bucket.clone(), key.clone());
     let spoiling = async move { bucket.overwrite(&key, bytes.into()) };
-    cluster.world.block_on(&cluster.outside, SECOND, spoiling).expect("it takes no time");
+    cluster.world.block_on(&cluster.outside, SECOND, spoiling).expect("task should complete immediately");
 }
 
-/// Whose records a damaged object holds nobody knows: it stays, and what follows it in its stream. Other streams are looked after as before.
+/// The partitions of a corrupt object are unknown, so it is kept, along with the rest of its stream. Other streams are
+/// collected as usual.
 #[test]
-fn an_object_that_cannot_be_read_keeps_nothing_in_other_streams() {
+fn corrupt_object_does_not_block_collection_of_other_streams() {
     let mut cluster = short_lived(3, "1000");
     for _ in 0..2 {
         cluster.world.run_for(3 * SECOND);
@@ -223,25 +229,28 @@ fn an_object_that_cannot_be_read_keeps_nothing_in_other_streams() {
     let ids: BTreeSet<_> = keys.iter().filter_map(|key| space.stream_of_gapless(key)).collect();
     let present = ids.last().copied();
     let left = ids.into_iter().filter(|id| Some(*id) != present).map(|id| space.gapless_prefix(id));
-    // As the bucket lists them.
+    // Sort the prefixes in the bucket's listing order.
     let left: BTreeSet<String> = left.collect();
-    let (first, others) = (left.first().expect("two processes died"), left.iter().skip(1).collect::<Vec<_>>());
+    let (first, others) = (
+        left.first().expect("the crashed processes should have left streams"),
+        left.iter().skip(1).collect::<Vec<_>>(),
+    );
     let mut objects = keys.into_iter().filter(|key| key.as_str().starts_with(first));
     let [older, _, damaged] = std::array::from_fn(|_| objects.next().expect("the stream has objects"));
     damage(&cluster, &damaged);
 
     let objects = || others.iter().map(|prefix| objects_below(&cluster, prefix)).sum::<usize>();
-    assert!(objects() > 0, "the other one has put something, too");
+    assert!(objects() > 0, "the other stream should have objects");
     let emptied = cluster.world.run_until(MINUTE, |_| objects() == 0);
     emptied.unwrap_or_else(|_| panic!("{} objects are left in other streams", objects()));
-    assert!(objects_below(&cluster, first) > 0, "it may be somebody's");
+    assert!(objects_below(&cluster, first) > 0, "an unreadable object may still be needed");
     let gone = cluster.world.run_until(MINUTE, |_| cluster.bucket.object(&older).is_none());
-    gone.expect("what lies before it is known, and goes");
+    gone.expect("objects before the corrupt one should be deleted");
 }
 
-/// Objects of one segment are free at the same moment, and looked at together.
+/// The objects of one segment expire together, so the collector examines them in one pass.
 #[test]
-fn an_object_that_cannot_be_read_keeps_nothing_that_lies_before_it() {
+fn corrupt_object_does_not_block_collection_of_earlier_objects() {
     let cluster = short_lived(4, "4000");
     cluster.world.run_for(6 * SECOND);
     let space = key_space(&cluster.bucket);
@@ -252,6 +261,6 @@ fn an_object_that_cannot_be_read_keeps_nothing_that_lies_before_it() {
     let is_before = |key: &ObjectKey| numbered(key).is_some_and(|number| Some(number) < numbered(damaged));
     let before = || cluster.bucket.keys().into_iter().filter(is_before).count();
     let emptied = cluster.world.run_until(MINUTE, |_| before() == 0);
-    emptied.unwrap_or_else(|_| panic!("{} objects before it are left", before()));
-    assert!(cluster.bucket.object(damaged).is_some(), "it may be somebody's");
+    emptied.unwrap_or_else(|_| panic!("{} earlier objects were not deleted", before()));
+    assert!(cluster.bucket.object(damaged).is_some(), "an unreadable object may still be needed");
 }

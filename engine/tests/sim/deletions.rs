@@ -1,9 +1,9 @@
-//! DeleteRecords: where logs start afterwards, on which disks, and who may still read what.
+//! Tests of DeleteRecords: the resulting log start offset on every replica, and which offsets stay readable.
 
 use std::time::Duration;
 
 use sakia_io::fs;
-use sakia_io::sim::Crash;
+use sakia_io::sim::{Crash, sample_seeds};
 use sakia_log::checkpoint::{LOG_START_FILE, OffsetCheckpoint};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::PartitionIndex;
@@ -18,38 +18,42 @@ use crate::{checks, producer};
 const MINUTE: Duration = Duration::from_secs(60);
 const RECORDS: u64 = 300;
 
-/// A topic with so many records, each on both brokers.
+/// Starts a cluster with a topic that has [`RECORDS`] records on both brokers.
 fn written(seed: u64, configs: &'static [(&'static str, &'static str)]) -> (Cluster, Place) {
     let cluster = Cluster::started(seed, &Shape::default());
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 1, 2, configs).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let place = ("orders".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
     write(&cluster, &place, "w0");
     (cluster, place)
 }
 
-/// `RECORDS` in batches of four.
+/// Produces [`RECORDS`] records in batches of four.
 fn write(cluster: &Cluster, place: &Place, writer: &str) {
     let history = History::new();
     let writing = Writing { records_max: RECORDS, records: 4..5, ..Writing::steady(place, writer, Promise::All) };
     let running = producer::run(Kafka::new(writer, &cluster.hosts()), history.clone(), writing, cluster.world.random());
     cluster.spawn_awaited(&history, running);
-    cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("everything is acknowledged");
+    cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("all records should be acknowledged");
 }
 
-/// A broker comes back with an empty folder.
+/// Restarts a broker with an empty log directory.
 fn lose_disk(cluster: &mut Cluster, broker: usize) {
     cluster.crash_broker(broker, Crash::PowerLoss);
     let machine = &cluster.brokers[broker].machine;
     machine.up();
     let emptying = async move { fs::remove_dir_all(FOLDER.as_ref()).await };
-    cluster.world.block_on(machine, MINUTE, emptying).expect("nothing else runs").expect("the disk works");
+    cluster
+        .world
+        .block_on(machine, MINUTE, emptying)
+        .expect("disk operation timed out")
+        .expect("disk operation should succeed");
     cluster.start_broker(broker);
 }
 
-/// Asks whoever leads until somebody decides. Gives the code and the low watermark.
+/// Sends DeleteRecords, retrying on transient errors. Returns the error code and the low watermark.
 fn delete(cluster: &Cluster, place: &Place, before: i64) -> (ErrorCode, i64) {
     let (kafka, place) = (Kafka::new("deleting", &cluster.hosts()), place.clone());
     let deleting = async move {
@@ -62,40 +66,43 @@ fn delete(cluster: &Cluster, place: &Place, before: i64) -> (ErrorCode, i64) {
             }
         }
     };
-    cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("somebody leads")
+    cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("partition should have a leader")
 }
 
-/// Where the log starts by its leader, and what a consumer is told that asks for the offset before it, and for it.
+/// Returns the leader's log start offset, and the error codes of fetches just below it and at it.
 fn start(cluster: &Cluster, place: &Place) -> (i64, [ErrorCode; 2]) {
     let (kafka, place) = (Kafka::new("reading", &cluster.hosts()), place.clone());
     let reading = async move {
         loop {
             let _ = kafka.refresh(&[&place.0]).await;
             let Ok(start) = kafka.offset(&place.0, 0, EARLIEST).await else { continue };
-            let (id, view) = kafka.partition(&place.0, 0).await.expect("it was just told");
+            let (id, view) = kafka.partition(&place.0, 0).await.expect("metadata should be available");
             let mut codes = [ErrorCode::None; 2];
             for (code, offset) in codes.iter_mut().zip([start - 1, start]) {
                 let read =
                     Read { id, partition: 0, offset, leader_epoch: view.leader_epoch, bytes_max: 1 << 16, rack: "" };
-                let row = kafka.fetch(view.leader.expect("it answered"), read).await.expect("it answers again");
+                let row = kafka
+                    .fetch(view.leader.expect("partition should have a leader"), read)
+                    .await
+                    .expect("request should complete");
                 *code = ErrorCode::from_wire(row.error_code);
             }
             return (start, codes);
         }
     };
-    cluster.world.block_on(&cluster.outside, MINUTE, reading).expect("somebody leads")
+    cluster.world.block_on(&cluster.outside, MINUTE, reading).expect("partition should have a leader")
 }
 
-/// Where the log starts by the files on a broker's disk.
+/// Returns the log start offset from a broker's checkpoint file.
 fn start_on_disk(cluster: &Cluster, broker: usize, place: &Place) -> i64 {
     let file = cluster.brokers[broker].machine.disk().content(format!("{FOLDER}/{LOG_START_FILE}"));
-    let starts = OffsetCheckpoint::decode(&file.expect("it is written at the start")).expect("it is whole");
+    let starts = OffsetCheckpoint::decode(&file.expect("checkpoint should exist")).expect("checkpoint should be valid");
     starts.offsets[&(place.0.clone(), PartitionIndex::new(place.1))].get()
 }
 
 #[test]
-fn deleted_records_are_gone_on_every_replica_whoever_is_killed_at_that_moment() {
-    for seed in 1..=6 {
+fn deletion_reaches_every_replica_and_survives_leader_crash() {
+    for seed in sample_seeds(1..=6) {
         let (mut cluster, place) = written(seed, &[]);
         assert_eq!(start(&cluster, &place).0, 0);
         for before in [1, 120, 290] {
@@ -106,18 +113,22 @@ fn deleted_records_are_gone_on_every_replica_whoever_is_killed_at_that_moment() 
             let leader = checks::leader_of(&cluster, &place);
             cluster.crash_broker(leader, Crash::Kill);
             let expected = (before, [ErrorCode::OffsetOutOfRange, ErrorCode::None]);
-            assert_eq!(start(&cluster, &place), expected, "seed {seed}: at the next leader");
+            assert_eq!(start(&cluster, &place), expected, "seed {seed}: on the new leader");
             cluster.start_broker(leader);
             checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
         }
-        assert_eq!(delete(&cluster, &place, 7), (ErrorCode::None, 290), "seed {seed}: it is long gone");
+        assert_eq!(
+            delete(&cluster, &place, 7),
+            (ErrorCode::None, 290),
+            "seed {seed}: the log start offset must not decrease"
+        );
     }
 }
 
-/// Everybody else has to begin with the whole batch: a replica without a disk, the bucket, and whoever leads from it.
+/// A replica with an empty disk, the remote WAL and a leader that recovers from it must all start with the whole batch.
 #[test]
-fn a_log_that_starts_within_a_batch_goes_on_wherever_it_is_copied_to() {
-    for seed in 1..=4 {
+fn log_start_offset_inside_batch_survives_replication_and_recovery() {
+    for seed in sample_seeds(1..=4) {
         let (mut cluster, place) = written(seed, &[]);
         assert_eq!(delete(&cluster, &place, 150), (ErrorCode::None, 150), "seed {seed}");
         let follower = 1 - checks::leader_of(&cluster, &place);
@@ -126,7 +137,7 @@ fn a_log_that_starts_within_a_batch_goes_on_wherever_it_is_copied_to() {
         assert_eq!(start(&cluster, &place).0, 150, "seed {seed}");
         let kafka = Kafka::new("admin", &cluster.hosts());
         let altering = async move { kafka.alter_topic("orders", "remote.wal.ack", "object").await };
-        cluster.world.block_on(&cluster.outside, MINUTE, altering).expect("a setting is changed");
+        cluster.world.block_on(&cluster.outside, MINUTE, altering).expect("config change timed out");
         write(&cluster, &place, "w1");
         cluster.world.run_for(Duration::from_secs(2));
         assert_eq!(delete(&cluster, &place, 333), (ErrorCode::None, 333), "seed {seed}");
@@ -140,15 +151,15 @@ fn a_log_that_starts_within_a_batch_goes_on_wherever_it_is_copied_to() {
         assert_eq!(
             start(&cluster, &place),
             expected,
-            "seed {seed}: what was deleted does not come back from the bucket"
+            "seed {seed}: deleted records must not be restored from the remote WAL"
         );
     }
 }
 
-/// Objects still hold what was deleted, and none was written since that would say so.
+/// The WAL objects still hold the deleted records, and no later object carries the new log start offset.
 #[test]
-fn what_was_deleted_last_stays_deleted_where_every_disk_is_lost() {
-    for seed in 1..=4 {
+fn last_deletion_survives_loss_of_all_disks() {
+    for seed in sample_seeds(1..=4) {
         let (mut cluster, place) = written(seed, &[("remote.wal.ack", "object")]);
         assert_eq!(delete(&cluster, &place, 150), (ErrorCode::None, 150), "seed {seed}");
         for broker in 0..2 {
@@ -164,18 +175,18 @@ fn what_was_deleted_last_stays_deleted_where_every_disk_is_lost() {
 }
 
 #[test]
-fn what_cannot_be_deleted_is_refused_and_a_broker_that_is_down_holds_nothing_up() {
+fn invalid_deletions_are_rejected_and_offline_replica_does_not_block() {
     let (mut cluster, place) = written(9, &[]);
-    let end = i64::try_from(RECORDS).expect("a few");
+    let end = i64::try_from(RECORDS).expect("value fits the target type");
     assert_eq!(delete(&cluster, &place, end + 1).0, ErrorCode::OffsetOutOfRange, "beyond the high watermark");
     assert_eq!(delete(&cluster, &place, -2).0, ErrorCode::OffsetOutOfRange);
     assert_eq!(delete(&cluster, &("nowhere".to_owned(), 0), 1).0, ErrorCode::UnknownTopicOrPartition);
     assert_eq!(delete(&cluster, &("__remote_wal_log_metadata".to_owned(), 0), 1).0, ErrorCode::InvalidTopicException);
     let follower = 1 - checks::leader_of(&cluster, &place);
     cluster.crash_broker(follower, Crash::Kill);
-    assert_eq!(delete(&cluster, &place, -1), (ErrorCode::None, end), "everything that is committed");
+    assert_eq!(delete(&cluster, &place, -1), (ErrorCode::None, end), "offset -1 deletes up to the high watermark");
     cluster.start_broker(follower);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
     let followed = cluster.world.run_until(MINUTE, |_| start_on_disk(&cluster, follower, &place) == end);
-    followed.expect("the replica that was away starts where the other one does");
+    followed.expect("the restarted follower should adopt the leader's log start offset");
 }

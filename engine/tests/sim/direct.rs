@@ -1,11 +1,12 @@
-//! Logs read straight from the bucket (R25): what consumers at brokers see, nothing above the high watermark, no hole.
+//! Reads logs directly from the bucket (R25). The result must match what consumers fetch from brokers, without gaps and
+//! without records above the high watermark.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::sim::Crash;
+use sakia_io::sim::{Crash, sample_seeds};
 use sakia_io::sleep;
 use sakia_protocol::ids::{PartitionIndex, PartitionKey};
 use sakia_remote::wal::assembler::Committed;
@@ -23,7 +24,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);
 const PARTITIONS: i32 = 3;
 
-/// How many records came from where.
+/// Number of records read from each source.
 #[derive(Clone, Copy, Default, Debug)]
 struct Counted {
     bucket: i64,
@@ -37,19 +38,19 @@ struct Reading {
 }
 
 impl Reading {
-    /// Reads all partitions to their high watermarks of now.
+    /// Reads all partitions up to their current high watermarks.
     async fn run(self) -> Counted {
         let mut places: BTreeMap<PartitionKey, (Place, Committed)> = BTreeMap::new();
         for partition in 0..PARTITIONS {
             let place: Place = ("direct".to_owned(), partition);
             let committed = self.committed(&place).await;
-            let topic_id = self.kafka.topic(&place.0).expect("it was just asked for").id;
+            let topic_id = self.kafka.topic(&place.0).expect("metadata should be available").id;
             places.insert(PartitionKey { topic_id, partition: PartitionIndex::new(partition) }, (place, committed));
         }
         let pieces = RefCell::new(Vec::new());
         let wanted = places.iter().map(|(key, (_, committed))| (*key, committed.clone())).collect();
         let pass = |key, piece| pieces.borrow_mut().push((key, piece));
-        direct::read(&self.stores, "wal", wanted, pass).await.expect("the bucket works");
+        direct::read(&self.stores, "wal", wanted, pass).await.expect("bucket read should succeed");
         let mut next: BTreeMap<PartitionKey, i64> = BTreeMap::new();
         let mut counted = Counted::default();
         for (key, piece) in pieces.into_inner() {
@@ -59,7 +60,7 @@ impl Reading {
             let before = *next;
             match piece {
                 Piece::Records(records) => {
-                    *next = self.history.read(place, "who reads the bucket", before, end, &records);
+                    *next = self.history.read(place, "direct reader", before, end, &records);
                     counted.bucket += *next - before;
                 }
                 Piece::Gap(offsets) => {
@@ -74,14 +75,14 @@ impl Reading {
             let end = committed.high_watermark.get();
             assert!(
                 next.get(key).copied().unwrap_or_default() >= end,
-                "{place:?} is read up to {next:?}, not to {end}"
+                "{place:?} was read up to {next:?} instead of {end}"
             );
         }
         counted
     }
 
     async fn committed(&self, place: &Place) -> Committed {
-        let index = usize::try_from(place.1).expect("not negative");
+        let index = usize::try_from(place.1).expect("index is not negative");
         loop {
             if let Ok(committed) = self.kafka.committed_log(&place.0, index).await {
                 return committed;
@@ -92,12 +93,16 @@ impl Reading {
     }
 
     async fn read_leader(&self, place: &Place, offset: i64) -> i64 {
-        let index = usize::try_from(place.1).expect("not negative");
-        let (id, view) = self.kafka.partition(&place.0, index).await.expect("it is known");
+        let index = usize::try_from(place.1).expect("index is not negative");
+        let (id, view) = self.kafka.partition(&place.0, index).await.expect("metadata should be available");
         let read =
             Read { id, partition: place.1, offset, leader_epoch: view.leader_epoch, bytes_max: 1 << 16, rack: "" };
-        let row = self.kafka.fetch(view.leader.expect("it is led"), read).await.expect("the leader reads its log");
-        self.history.read(place, "who fills gaps", offset, row.high_watermark, &row.records.unwrap_or_default())
+        let row = self
+            .kafka
+            .fetch(view.leader.expect("partition should have a leader"), read)
+            .await
+            .expect("leader should respond");
+        self.history.read(place, "gap fetch", offset, row.high_watermark, &row.records.unwrap_or_default())
     }
 }
 
@@ -111,7 +116,7 @@ impl Rig {
         let cluster = Cluster::started(seed, &Shape { brokers, ..Shape::default() });
         let kafka = Kafka::new("admin", &cluster.hosts());
         let creating = async move { kafka.create_topic("direct", PARTITIONS, 2, &[]).await };
-        cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("a topic is created");
+        cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("topic creation timed out");
         let places: Vec<Place> = (0..PARTITIONS).map(|partition| ("direct".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &places);
         let history = History::new();
@@ -136,19 +141,19 @@ impl Rig {
             history: self.history.clone(),
             stores: self.cluster.bucket_readers(),
         };
-        self.cluster.world.block_on(&self.cluster.outside, PATIENCE, reading.run()).expect("it is read")
+        self.cluster.world.block_on(&self.cluster.outside, PATIENCE, reading.run()).expect("read timed out")
     }
 }
 
 #[test]
-fn the_bucket_gives_the_committed_log_whoever_led_and_whatever_it_lacks() {
-    for seed in 1..=6 {
+fn direct_read_returns_committed_log_after_failovers_and_bucket_outage() {
+    for seed in sample_seeds(1..=6) {
         let mut rig = Rig::new(seed, 2);
         rig.run_for(SECOND);
         let counted = rig.read();
         assert!(counted.bucket > 100 && counted.brokers < 10, "seed {seed}: {counted:?}");
         for (broker, crash) in [(0, Crash::Kill), (1, Crash::Kill), (0, Crash::Kill)] {
-            // What was not replicated yet, of acks=1, may be in the bucket and in no log.
+            // Unreplicated acks=1 records may be in the bucket although no log keeps them.
             rig.cluster.crash_broker(broker, crash);
             rig.run_for(SECOND * 3);
             rig.cluster.start_broker(broker);
@@ -170,8 +175,9 @@ pub fn who_reads_the_bucket_sees_nothing_that_is_not_committed() {
     rig.run_for(SECOND);
     let machines: Vec<_> = rig.cluster.brokers.iter().map(|node| node.machine.clone()).collect();
     rig.cluster.world.network().cut(&machines[0], &machines[1]);
-    // These two share one partition. Its leader goes on with acks=1 and uploads that; nothing is committed until the other replica is out
-    // of sync. The other partitions get on, and the bucket is read as far as they are committed.
+    // These two brokers share one partition. Its leader keeps accepting and uploading acks=1 records, but commits
+    // nothing until the follower leaves the ISR. The other partitions make progress, so the reader continues past those
+    // uploads.
     rig.run_for(SECOND / 2);
     let counted = rig.read();
     assert!(counted.bucket > 100, "{counted:?}");

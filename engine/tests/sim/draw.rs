@@ -1,8 +1,9 @@
-//! What a seed draws: a cluster of some shape, topics, load, and a few faults. Pure: chance comes from the seed.
+//! Generates a random scenario from a seed: cluster size, topics, workloads and a few faults. This module performs no
+//! I/O.
 //!
-//! Which faults may meet is chosen so that everything acknowledged must survive: processes may be killed at any time, all
-//! at once too; a machine loses its power once in a run at most, while all replicas are in sync, and then every topic needs two
-//! of them for acks=all (DESIGN 13.1).
+//! Faults are combined so that every acknowledged record must survive. Any number of processes may be killed at any
+//! time. A broker loses power at most once per run, only while all replicas are in sync, and only if every topic has
+//! `min.insync.replicas=2`.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,10 +13,10 @@ use sakia_io::sim::Random;
 use crate::cluster::{Shape, TWO_BUCKETS};
 use crate::scenario::{Fault, IN_TIER, LENGTH, Scenario, Side, Step, Topic};
 
-/// How long a fault lasts: some end before a session does, others after a replica has left the ISR.
+/// Duration of a fault. Some end before the broker session expires, and others outlast the ISR shrink.
 const LASTS: Range<Duration> = Duration::from_millis(100)..Duration::from_millis(2500);
 
-/// A slow store to which closed segments go at once.
+/// Broker configs that enable tiered storage and upload closed segments promptly.
 pub const TIER: [(&str, &str); 6] = [
     ("remote.log.storage.system.enable", "true"),
     ("remote.log.storage.url", "s3://sakia-cold/tier"),
@@ -26,7 +27,7 @@ pub const TIER: [(&str, &str); 6] = [
 ];
 
 impl Scenario {
-    /// The scenario of a seed.
+    /// Generates a random scenario.
     pub fn draw(random: &mut Random) -> Self {
         let brokers = if random.chance(17, 20) { 3 } else { 2 };
         let mut shape = Shape {
@@ -50,7 +51,7 @@ impl Scenario {
         steps.sort_by_key(|(at, _)| *at);
         if has_lost_power {
             topics.iter_mut().for_each(Topic::require_two);
-            // The topic of committed offsets as well.
+            // The broker default also covers `__consumer_offsets`.
             shape.settings.push(("min.insync.replicas", "2".to_owned()));
         }
         let churn = random.chance(1, 3).then(|| random.chance(1, 2));
@@ -71,17 +72,17 @@ impl Scenario {
         let scenario =
             Self { shape, topics, churn, commits, damages, elects, switches: None, is_planned: false, steps };
         let mut scenario = if random.chance(1, 8) { scenario.with_planned_moves_alone(random) } else { scenario };
-        // What a single replica acknowledges may go with its power.
+        // Skip topics with one replica, because a power loss may lose what that replica alone acknowledged.
         let by_objects = scenario.topics.iter().find(|topic| topic.is_confirmed_by_objects() && topic.replicas > 1);
         scenario.switches = by_objects.filter(|_| random.chance(1, 2)).map(|topic| topic.name.clone());
         scenario
     }
 
-    /// The same, with a slow store and a topic whose closed segments go there at once.
+    /// Enables tiered storage and adds a topic whose closed segments are uploaded promptly.
     pub fn with_tier(mut self, random: &mut Random) -> Self {
         self.shape.settings.extend(TIER.map(|(name, value)| (name, value.to_owned())));
         if random.chance(2, 3) && !self.shape.settings.iter().any(|(name, _)| *name == "remote.wal.retention.ms") {
-            // Objects of the bucket that confirms are looked at twice as often.
+            // This makes garbage collection of sequenced WAL streams run twice as often.
             self.shape.settings.push(("remote.wal.retention.ms", "1000".to_owned()));
         }
         let (wal, by_objects) = (random.chance(2, 3), random.chance(1, 2));
@@ -102,7 +103,7 @@ impl Scenario {
         self
     }
 
-    /// The same cluster and load; brokers are stopped and started, and nothing else happens to them.
+    /// Replaces all faults with clean restarts of one broker at a time.
     fn with_planned_moves_alone(mut self, random: &mut Random) -> Self {
         self.shape.controllers = 1;
         self.topics.iter_mut().for_each(Topic::require_one);
@@ -121,13 +122,14 @@ impl Scenario {
 }
 
 impl Topic {
-    /// A leader that is alone in sync acknowledges what others lack; where two are required, one of these may lead next (KIP-966).
+    /// Resets `min.insync.replicas` to 1. With 2, a leader that is alone in the ISR accepts acks=1 records that an
+    /// eligible leader replica lacks, and that replica may lead next (KIP-966).
     fn require_one(&mut self) {
         self.configs.retain(|(name, _)| *name != "min.insync.replicas");
     }
 
-    /// With one in-sync replica enough, as in Kafka, whoever is fenced last is the only one that may lead. If that one had
-    /// lost its power, and the others died before anybody noticed, what they hold is not asked for.
+    /// Sets `min.insync.replicas` to 2. With 1, as in Kafka, only the replica that was fenced last may lead. If it lost
+    /// power and the others died before the controller noticed, their records would be lost.
     fn require_two(&mut self) {
         self.configs.retain(|(name, _)| *name != "min.insync.replicas");
         self.configs.push(("min.insync.replicas", "2".to_owned()));
@@ -169,11 +171,11 @@ fn draw_topic(number: u64, brokers: usize, random: &mut Random) -> Topic {
     if random.chance(1, 3) {
         configs.push(("remote.wal.compression.type", random.pick(&["lz4", "zstd"]).to_string()));
     }
-    let partitions = i32::try_from(random.within(1..4)).expect("a few");
+    let partitions = i32::try_from(random.within(1..4)).expect("value fits the target type");
     Topic { name: format!("topic-{number}"), partitions, replicas, configs }
 }
 
-/// A topic whose records the bucket confirms: faults may take whatever disk they like.
+/// Generates a topic with `remote.wal.ack=object`, which tolerates the loss of any disk.
 fn draw_object_topic(brokers: usize, random: &mut Random) -> Topic {
     let mut configs = vec![("remote.wal.ack", "object".to_owned())];
     if random.chance(1, 3) {
@@ -182,11 +184,13 @@ fn draw_object_topic(brokers: usize, random: &mut Random) -> Topic {
     if random.chance(1, 4) {
         configs.push(("remote.wal.compression.type", "zstd".to_owned()));
     }
-    let replicas = i16::try_from(random.within(1..u64::try_from(brokers).expect("a few") + 1)).expect("a few");
+    let replicas = i16::try_from(random.within(1..u64::try_from(brokers).expect("value fits the target type") + 1))
+        .expect("value fits the target type");
     Topic { name: "in-objects".to_owned(), partitions: 2, replicas, configs }
 }
 
-/// What can happen to one of several controllers, beside all that happens to the first as to an only one.
+/// Generates faults for a quorum of three controllers, in addition to those that `random_fault` generates for the first
+/// controller.
 fn draw_controller_faults(random: &mut Random) -> Vec<(Duration, Step)> {
     let mut steps = Vec::new();
     for _ in 0..random.within(1..4) {
@@ -233,24 +237,27 @@ fn draw_fault(brokers: usize, has_lost_power: &mut bool, random: &mut Random) ->
         16 => Fault::BucketDownFor(broker),
         17 => Fault::HideNext(broker, random.within(1..6)),
         18 => match random.index(2) {
-            0 => Fault::LosePutReplies(u32::try_from(random.within(1..4)).expect("a few")),
-            _ => Fault::Conflicts(u32::try_from(random.within(1..4)).expect("a few")),
+            0 => Fault::LosePutReplies(u32::try_from(random.within(1..4)).expect("value fits the target type")),
+            _ => Fault::Conflicts(u32::try_from(random.within(1..4)).expect("value fits the target type")),
         },
-        19 => Fault::SlowDowns(u32::try_from(random.within(100..900)).expect("below 1000")),
-        20 => Fault::ShortGets(u32::try_from(random.within(100..900)).expect("below 1000")),
+        19 => Fault::SlowDowns(u32::try_from(random.within(100..900)).expect("value fits the target type")),
+        20 => Fault::ShortGets(u32::try_from(random.within(100..900)).expect("value fits the target type")),
         21 => Fault::SlowBucket(ms(random, 20..800)),
         22 => Fault::SlowDisk(broker, ms(random, 2..200)),
         23 => Fault::FailWrite(broker),
         24 => Fault::FailSync(broker),
-        25 => Fault::TurnGets(u32::try_from(random.within(50..700)).expect("below 1000")),
+        25 => Fault::TurnGets(u32::try_from(random.within(50..700)).expect("value fits the target type")),
         26 => Fault::TurnBatches(broker, (broker + 1 + random.index(brokers - 1)) % brokers, random.within(50..700)),
         27 | 28 => Fault::Pause(broker),
         _ => match random.index(2) {
             0 => {
-                let by = i64::try_from(random.within(0..600_000)).expect("ten minutes");
+                let by = i64::try_from(random.within(0..600_000)).expect("value fits the target type");
                 Fault::ClockJump(side(random), by - 300_000)
             }
-            _ => Fault::ClockDrift(side(random), i64::try_from(random.within(0..200_000)).expect("small") - 100_000),
+            _ => Fault::ClockDrift(
+                side(random),
+                i64::try_from(random.within(0..200_000)).expect("value fits the target type") - 100_000,
+            ),
         },
     }
 }

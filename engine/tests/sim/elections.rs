@@ -1,4 +1,4 @@
-//! An administrator who wants preferred replicas to lead again, all the time.
+//! A background workload that triggers preferred leader elections.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,12 +11,13 @@ use tracing::debug;
 use crate::history::History;
 use crate::kafka::Kafka;
 
-/// Asks until the run is over. A leader may keep a partition that it cannot hand over; nothing else may go wrong.
+/// Requests elections until the run ends. An election may fail if leadership cannot be transferred; any other error
+/// fails the test.
 pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, mut random: Random) {
     while !history.is_over.get() {
         sleep(random.duration(&(Duration::from_millis(100)..Duration::from_millis(1500)))).await;
         let Ok(results) = kafka.elect_preferred().await else { continue };
-        debug!(partitions = results.len(), "elected");
+        debug!(partitions = results.len(), "preferred leader election finished");
         for result in results {
             let code = ErrorCode::from_wire(result.error_code);
             let is_expected = matches!(
@@ -26,7 +27,7 @@ pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, mut random: Random) {
                     | ErrorCode::RequestTimedOut
                     | ErrorCode::UnknownTopicOrPartition
             );
-            assert!(is_expected, "an election ended with {}: {:?}", code.name(), result.error_message);
+            assert!(is_expected, "election failed with {}: {:?}", code.name(), result.error_message);
         }
     }
 }

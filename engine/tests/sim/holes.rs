@@ -1,12 +1,14 @@
-//! Objects that somebody deleted by hand, of a topic that objects confirm (R18). Whoever needs one waits for it, until an administrator has
-//! the partition go on without: then it ends where the first record is missing, and what is acknowledged from there on lasts again.
+//! Manually deleted or corrupt WAL objects of a topic with `remote.wal.ack=object` (R18).
+//!
+//! A leader that needs such an object waits for it until an administrator triggers an unclean election. The log then
+//! ends before the first missing record, and later acknowledgements are durable again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::sim::Crash;
+use sakia_io::sim::{Crash, sample_seeds};
 use sakia_io::{fs, sleep};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::list_offsets::LATEST;
@@ -28,41 +30,46 @@ const UNCLEAN: &str = "kafka_controller_controllerstats_uncleanleaderelections_t
 fn create(cluster: &Cluster, replicas: i16) -> Place {
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 1, replicas, &[("remote.wal.ack", "object")]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let place = ("orders".to_owned(), 0);
     checks::wait_full_isr(cluster, std::slice::from_ref(&place));
     place
 }
 
-/// Writes so many records at least, each acknowledged with acks=all, and gives what stands where.
+/// Produces at least `records` records with acks=all and returns their values by offset.
 fn write(cluster: &Cluster, place: &Place, writer: &str, records: u64) -> BTreeMap<i64, Bytes> {
     let history = History::new();
     let writing = Writing { records_max: records, ..Writing::steady(place, writer, Promise::All) };
     let running = producer::run(Kafka::new(writer, &cluster.hosts()), history.clone(), writing, cluster.world.random());
     cluster.spawn_awaited(&history, running);
-    cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("everything is acknowledged");
+    cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("all records should be acknowledged");
     history.with(place, |partition| partition.committed.clone())
 }
 
 fn end_of(written: &BTreeMap<i64, Bytes>) -> i64 {
-    written.keys().next_back().expect("something was written") + 1
+    written.keys().next_back().expect("at least one record was written") + 1
 }
 
-/// A broker whose disk is gone does not run.
+/// Erases a broker's disk and leaves the broker down.
 fn wipe(cluster: &mut Cluster, broker: usize) {
     cluster.crash_broker(broker, Crash::PowerLoss);
     let machine = &cluster.brokers[broker].machine;
     machine.up();
     let emptying = async move { fs::remove_dir_all(FOLDER.as_ref()).await };
-    cluster.world.block_on(machine, MINUTE, emptying).expect("nothing else runs").expect("the disk works");
+    cluster
+        .world
+        .block_on(machine, MINUTE, emptying)
+        .expect("disk operation timed out")
+        .expect("disk operation should succeed");
 }
 
-/// Objects with records of the only topic that objects confirm, and which offsets each holds, in order.
+/// Returns the offset range and key of each data object in the sequenced WAL streams, in offset order. Only one topic
+/// may use object acks.
 pub fn objects(cluster: &Cluster) -> Vec<(Range<i64>, ObjectKey)> {
     let of_stream = |key: &ObjectKey| key.as_str().contains("/gapless/") && !key.as_str().contains("/checkpoint-");
     let held = |key: ObjectKey| {
         let bytes = cluster.bucket.object(&key).filter(|bytes| !is_seal(bytes))?;
-        let slice = read_head(&bytes).expect("nothing is damaged").slices().next().expect("an object holds something");
+        let slice = read_head(&bytes).expect("header should be valid").slices().next().expect("object is not empty");
         Some((slice.base.get()..slice.next.get(), key))
     };
     let mut objects: Vec<_> = cluster.bucket.keys().into_iter().filter(of_stream).filter_map(held).collect();
@@ -70,7 +77,7 @@ pub fn objects(cluster: &Cluster) -> Vec<(Range<i64>, ObjectKey)> {
     objects
 }
 
-/// Somebody deletes an object from the middle. Gives which offsets it held, and its name.
+/// Deletes an object from the middle of the log. Returns its offsets and key.
 fn lose_object(cluster: &Cluster) -> (Range<i64>, ObjectKey) {
     let mut objects = objects(cluster);
     let lost = objects.swap_remove(objects.len() / 2);
@@ -78,10 +85,10 @@ fn lose_object(cluster: &Cluster) -> (Range<i64>, ObjectKey) {
     lost
 }
 
-/// Somebody deletes objects, and still has them.
+/// Deletes objects and returns their contents, so that the test can restore them.
 fn take_out(cluster: &Cluster, keys: Vec<ObjectKey>) -> Vec<(ObjectKey, Bytes)> {
     let take = |key: ObjectKey| {
-        let content = cluster.bucket.object(&key).expect("it is there");
+        let content = cluster.bucket.object(&key).expect("file or object should exist");
         cluster.bucket.remove(&key);
         (key, content)
     };
@@ -91,17 +98,17 @@ fn take_out(cluster: &Cluster, keys: Vec<ObjectKey>) -> Vec<(ObjectKey, Bytes)> 
 fn put_back(cluster: &Cluster, taken: Vec<(ObjectKey, Bytes)>) {
     let bucket = cluster.bucket.clone();
     let putting = async move { taken.into_iter().for_each(|(key, content)| bucket.overwrite(&key, content)) };
-    cluster.world.block_on(&cluster.outside, MINUTE, putting).expect("at once");
+    cluster.world.block_on(&cluster.outside, MINUTE, putting).expect("task should complete immediately");
 }
 
-/// A bit of an object turns in the bucket.
+/// Flips a bit in a stored object.
 fn damage(cluster: &Cluster, key: ObjectKey, byte: usize) {
-    let mut content = cluster.bucket.object(&key).expect("it is there").to_vec();
+    let mut content = cluster.bucket.object(&key).expect("file or object should exist").to_vec();
     content[byte] ^= 1;
     put_back(cluster, vec![(key, content.into())]);
 }
 
-/// What is committed, a moment after somebody serves it; `None` if nobody does within this time.
+/// Returns the high watermark one second after a leader starts serving, or `None` if none does within `limit`.
 fn end_within(cluster: &Cluster, place: &Place, limit: Duration) -> Option<i64> {
     let (kafka, topic) = (Kafka::new("reading", &cluster.hosts()), place.0.clone());
     let asking = async move {
@@ -119,7 +126,7 @@ fn end_within(cluster: &Cluster, place: &Place, limit: Duration) -> Option<i64> 
     cluster.world.block_on(&cluster.outside, limit, asking).ok()
 }
 
-/// Asks for an unclean election once a broker is there that may lead.
+/// Triggers an unclean election, retrying until a candidate is available.
 pub fn elect(cluster: &Cluster, place: &Place) -> ErrorCode {
     let (kafka, place) = (Kafka::new("electing", &cluster.hosts()), place.clone());
     let electing = async move {
@@ -131,12 +138,12 @@ pub fn elect(cluster: &Cluster, place: &Place) -> ErrorCode {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    cluster.world.block_on(&cluster.outside, MINUTE, electing).expect("a controller answers")
+    cluster.world.block_on(&cluster.outside, MINUTE, electing).expect("request should complete")
 }
 
-/// What a broker's log holds at an offset.
+/// Returns the name of the producer whose record is at `offset` in a broker's log.
 fn writer_at(cluster: &Cluster, broker: usize, place: &Place, offset: i64) -> Option<String> {
-    let log = checks::read_replica(&cluster.brokers[broker], place).expect("it has a log");
+    let log = checks::read_replica(&cluster.brokers[broker], place).expect("replica should have a log");
     log.values.get(&offset).map(|value| writer_and_number(value).0)
 }
 
@@ -145,15 +152,15 @@ fn goes_on_before_what_is_missing(seed: u64) {
     let place = create(&cluster, 1);
     let before = write(&cluster, &place, "w0", 900);
     let (missing, key) = lose_object(&cluster);
-    assert_eq!(elect(&cluster, &place), ErrorCode::ElectionNotNeeded, "seed {seed}: it is led");
+    assert_eq!(elect(&cluster, &place), ErrorCode::ElectionNotNeeded, "seed {seed}: the partition has a leader");
     wipe(&mut cluster, 0);
     cluster.start_broker(0);
     let mut end = None;
     let told = trace::told_while(|| end = end_within(&cluster, &place, MINUTE));
-    assert_eq!(end, None, "seed {seed}: nothing is left out unasked");
+    assert_eq!(end, None, "seed {seed}: records must not be skipped without an unclean election");
     let is_named =
         told.iter().any(|(_, line)| line.contains("cannot accept writes yet") && line.contains(key.as_str()));
-    assert!(is_named, "seed {seed}: nobody is told of {key}: {told:?}");
+    assert!(is_named, "seed {seed}: no log message names {key}: {told:?}");
     let unclean = cluster.controllers[0].metric(UNCLEAN, "");
     assert_eq!(elect(&cluster, &place), ErrorCode::None, "seed {seed}");
     assert_eq!(end_within(&cluster, &place, MINUTE), Some(missing.start), "seed {seed}");
@@ -162,33 +169,37 @@ fn goes_on_before_what_is_missing(seed: u64) {
     assert_eq!(after.keys().next(), Some(&missing.start), "seed {seed}");
     wipe(&mut cluster, 0);
     cluster.start_broker(0);
-    let end = end_within(&cluster, &place, MINUTE).expect("what was acknowledged since is all there");
-    let log = checks::read_replica(&cluster.brokers[0], &place).expect("it has a log");
+    let end =
+        end_within(&cluster, &place, MINUTE).expect("records acknowledged after the election should be recoverable");
+    let log = checks::read_replica(&cluster.brokers[0], &place).expect("replica should have a log");
     let expected: BTreeMap<i64, Bytes> =
         before.into_iter().filter(|(at, _)| *at < missing.start).chain(after).collect();
-    assert!((log.values, log.end) == (expected, end), "seed {seed}: it holds both, without a hole");
+    assert!(
+        (log.values, log.end) == (expected, end),
+        "seed {seed}: the log should hold the records before the gap, followed by the new ones"
+    );
 }
 
-/// Case remote-wal-3: there is no other source.
+/// Case remote-wal-3, with no other source for the records.
 #[test]
-fn a_partition_waits_for_an_object_that_was_deleted_until_it_may_go_on_without() {
-    for seed in 1..=3 {
+fn missing_object_blocks_partition_until_unclean_election() {
+    for seed in sample_seeds(1..=3) {
         goes_on_before_what_is_missing(seed);
     }
 }
 
-/// Whoever needs it has to be told the same as of one that is missing. `byte`: which one is damaged, of an object of this length.
+/// A corrupt object must be handled like a missing one. `byte` maps the object's length to the position to corrupt.
 fn goes_on_before_what_is_damaged(byte: impl Fn(usize) -> usize) {
     let mut cluster = Cluster::started(1, &Shape { brokers: 1, ..Shape::default() });
     let place = create(&cluster, 1);
     write(&cluster, &place, "w0", 900);
     let mut objects = objects(&cluster);
     let (damaged, key) = objects.swap_remove(objects.len() / 2);
-    let length = cluster.bucket.object(&key).expect("it is there").len();
+    let length = cluster.bucket.object(&key).expect("file or object should exist").len();
     damage(&cluster, key, byte(length));
     wipe(&mut cluster, 0);
     cluster.start_broker(0);
-    assert_eq!(end_within(&cluster, &place, MINUTE), None, "nothing is left out unasked");
+    assert_eq!(end_within(&cluster, &place, MINUTE), None, "records must not be skipped without an unclean election");
     assert_eq!(elect(&cluster, &place), ErrorCode::None);
     assert_eq!(end_within(&cluster, &place, MINUTE), Some(damaged.start));
     let after = write(&cluster, &place, "w1", 100);
@@ -196,38 +207,38 @@ fn goes_on_before_what_is_damaged(byte: impl Fn(usize) -> usize) {
 }
 
 #[test]
-fn a_partition_waits_for_an_object_that_is_damaged_until_it_may_go_on_without() {
+fn corrupt_object_header_blocks_partition_until_unclean_election() {
     goes_on_before_what_is_damaged(|_| 40);
 }
 
-/// The head still tells that they stand there.
+/// The intact header still lists the corrupt records.
 #[test]
-fn a_partition_waits_for_records_that_are_damaged_until_it_may_go_on_without() {
+fn corrupt_records_block_partition_until_unclean_election() {
     goes_on_before_what_is_damaged(|length| length - 1);
 }
 
-/// All that it says is in the objects as well, while none was deleted.
+/// A checkpoint is redundant as long as no object has been deleted.
 #[test]
-fn a_partition_goes_on_at_once_where_a_checkpoint_is_damaged() {
+fn corrupt_checkpoint_does_not_block_recovery() {
     let mut cluster = Cluster::started(8, &Shape { brokers: 1, ..Shape::default() });
     let place = create(&cluster, 1);
     let written = write(&cluster, &place, "w0", 900);
     cluster.world.run_for(Duration::from_secs(15));
     let is_checkpoint = |key: &ObjectKey| key.as_str().contains("/checkpoint-");
     let checkpoints: Vec<ObjectKey> = cluster.bucket.keys().into_iter().filter(is_checkpoint).collect();
-    assert!(!checkpoints.is_empty(), "there is one every ten seconds");
+    assert!(!checkpoints.is_empty(), "a checkpoint should be written every ten seconds");
     checkpoints.into_iter().for_each(|key| damage(&cluster, key, 10));
     wipe(&mut cluster, 0);
     cluster.start_broker(0);
     assert_eq!(end_within(&cluster, &place, MINUTE), Some(end_of(&written)));
-    let log = checks::read_replica(&cluster.brokers[0], &place).expect("it has a log");
-    assert!(log.values == written, "{} of {} records are back", log.values.len(), written.len());
+    let log = checks::read_replica(&cluster.brokers[0], &place).expect("replica should have a log");
+    assert!(log.values == written, "only {} of {} records were restored", log.values.len(), written.len());
 }
 
-/// Once a checkpoint says how the log stood, what is older is not needed to go on (R21).
+/// With a checkpoint of the log state, a leader can serve without the older objects (R21).
 #[test]
-fn a_partition_that_goes_on_without_its_log_serves_and_is_whole_once_what_is_missing_is_given_up() {
-    for seed in 1..=3 {
+fn backfill_blocked_by_missing_object_completes_after_delete_records() {
+    for seed in sample_seeds(1..=3) {
         let mut cluster = Cluster::started(seed, &Shape { brokers: 1, ..Shape::default() });
         let place = create(&cluster, 1);
         let before = write(&cluster, &place, "w0", 900);
@@ -237,12 +248,12 @@ fn a_partition_that_goes_on_without_its_log_serves_and_is_whole_once_what_is_mis
         cluster.start_broker(0);
         assert_eq!(end_within(&cluster, &place, MINUTE), Some(end_of(&before)), "seed {seed}");
         let after = write(&cluster, &place, "w1", 100);
-        let held = || checks::read_replica(&cluster.brokers[0], &place).expect("it has a log").values;
-        assert_eq!(held(), after, "seed {seed}: nothing older comes back");
+        let held = || checks::read_replica(&cluster.brokers[0], &place).expect("replica should have a log").values;
+        assert_eq!(held(), after, "seed {seed}: the backfill should be blocked");
         let (kafka, deleted) = (Kafka::new("deleting", &cluster.hosts()), place.clone());
         let deleting = async move { kafka.delete_records(&deleted, missing.end).await };
-        let row = cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("in time");
-        assert_eq!(row.expect("it is answered").error_code, 0, "seed {seed}");
+        let row = cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("request should complete");
+        assert_eq!(row.expect("request should complete").error_code, 0, "seed {seed}");
         cluster.world.run_for(6 * MINUTE);
         let expected: BTreeMap<i64, Bytes> =
             before.into_iter().filter(|(at, _)| *at >= missing.end).chain(after).collect();
@@ -250,9 +261,10 @@ fn a_partition_that_goes_on_without_its_log_serves_and_is_whole_once_what_is_mis
     }
 }
 
-/// More are missing than one page of a listing names, so a page begins among them, as it does where retention took the oldest.
+/// The gap spans a whole listing page, so a page starts inside it. That must not be mistaken for retention having
+/// deleted the oldest objects.
 #[test]
-fn what_is_older_than_missing_objects_is_not_given_up() {
+fn backfill_does_not_abandon_records_before_large_gap() {
     let mut cluster = Cluster::started(6, &Shape { brokers: 1, ..Shape::default() });
     let place = create(&cluster, 1);
     let mut written = BTreeMap::new();
@@ -270,12 +282,12 @@ fn what_is_older_than_missing_objects_is_not_given_up() {
     cluster.world.run_for(MINUTE);
     put_back(&cluster, taken);
     cluster.world.run_for(6 * MINUTE);
-    let log = checks::read_replica(&cluster.brokers[0], &place).expect("it has a log");
-    assert!(log.values == written, "{} of {} records are back", log.values.len(), written.len());
+    let log = checks::read_replica(&cluster.brokers[0], &place).expect("replica should have a log");
+    assert!(log.values == written, "only {} of {} records were restored", log.values.len(), written.len());
 }
 
 #[test]
-fn a_broker_that_registers_anew_looks_at_once_for_what_was_missing() {
+fn reregistration_retries_blocked_backfill_immediately() {
     let mut cluster = Cluster::started(7, &Shape { brokers: 1, ..Shape::default() });
     let place = create(&cluster, 1);
     let mut written = write(&cluster, &place, "w0", 900);
@@ -286,7 +298,7 @@ fn a_broker_that_registers_anew_looks_at_once_for_what_was_missing() {
     wipe(&mut cluster, 0);
     cluster.start_broker(0);
     written.extend(write(&cluster, &place, "w1", 100));
-    // By now it looks every few minutes.
+    // After this time, the retry backoff has grown to several minutes.
     cluster.world.run_for(5 * MINUTE);
     put_back(&cluster, taken);
     let network = cluster.world.network();
@@ -294,14 +306,15 @@ fn a_broker_that_registers_anew_looks_at_once_for_what_was_missing() {
     cluster.world.run_for(Duration::from_secs(5));
     network.heal_all();
     cluster.world.run_for(MINUTE);
-    let log = checks::read_replica(&cluster.brokers[0], &place).expect("it has a log");
-    assert!(log.values == written, "{} of {} records are back", log.values.len(), written.len());
+    let log = checks::read_replica(&cluster.brokers[0], &place).expect("replica should have a log");
+    assert!(log.values == written, "only {} of {} records were restored", log.values.len(), written.len());
 }
 
-/// The log of a replica that was away reaches further than the bucket does without a gap: what it has alone is put there first.
+/// The returning replica's log extends into the gap in the remote WAL. It must first upload the records that only it
+/// has.
 #[test]
-fn a_log_that_holds_part_of_what_is_missing_keeps_it_and_puts_it_into_the_bucket() {
-    for seed in 1..=3 {
+fn unclean_leader_keeps_and_uploads_local_records_missing_from_wal() {
+    for seed in sample_seeds(1..=3) {
         let mut cluster = Cluster::started(seed, &Shape::default());
         let place = create(&cluster, 2);
         let held = end_of(&write(&cluster, &place, "w0", 300));
@@ -319,18 +332,22 @@ fn a_log_that_holds_part_of_what_is_missing_keeps_it_and_puts_it_into_the_bucket
         cluster.start_broker(1 - leader);
         assert_eq!(end_within(&cluster, &place, MINUTE), None, "seed {seed}");
         assert_eq!(elect(&cluster, &place), ErrorCode::None, "seed {seed}");
-        assert_eq!(end_within(&cluster, &place, MINUTE), Some(held), "seed {seed}: nothing of its own is lost");
+        assert_eq!(end_within(&cluster, &place, MINUTE), Some(held), "seed {seed}: local records must be kept");
         let end = end_of(&write(&cluster, &place, "w2", 100));
         wipe(&mut cluster, 1 - leader);
         cluster.start_broker(leader);
-        assert_eq!(end_within(&cluster, &place, MINUTE), Some(end), "seed {seed}: the bucket has everything again");
+        assert_eq!(
+            end_within(&cluster, &place, MINUTE),
+            Some(end),
+            "seed {seed}: the remote WAL should be complete again"
+        );
         let writers = [held - 1, held].map(|offset| writer_at(&cluster, leader, &place, offset));
         assert_eq!(writers, [Some("w0".to_owned()), Some("w2".to_owned())], "seed {seed}");
     }
 }
 
 #[test]
-fn a_replica_that_followed_what_was_given_up_takes_what_came_instead() {
+fn replica_truncates_records_discarded_by_unclean_election() {
     let mut cluster = Cluster::started(4, &Shape::default());
     let place = create(&cluster, 2);
     write(&cluster, &place, "w0", 600);
@@ -348,19 +365,19 @@ fn a_replica_that_followed_what_was_given_up_takes_what_came_instead() {
     let written = end_of(&write(&cluster, &place, "w1", 50));
     cluster.crash_broker(1 - whole, Crash::Kill);
     cluster.start_broker(whole);
-    assert_eq!(end_within(&cluster, &place, MINUTE), Some(written), "it gives up what nobody else has");
+    assert_eq!(end_within(&cluster, &place, MINUTE), Some(written), "the replica should discard its divergent records");
     assert_eq!(writer_at(&cluster, whole, &place, missing.start), Some("w1".to_owned()));
 }
 
 #[test]
-fn a_bucket_that_does_not_answer_is_no_reason_to_go_on_without_it() {
+fn bucket_outage_is_not_treated_as_missing_objects() {
     let mut cluster = Cluster::started(5, &Shape { brokers: 1, ..Shape::default() });
     let place = create(&cluster, 1);
     let written = end_of(&write(&cluster, &place, "w0", 300));
     wipe(&mut cluster, 0);
     cluster.bucket.change_faults(|faults| faults.slow = Duration::from_secs(1));
     cluster.start_broker(0);
-    assert_eq!(elect(&cluster, &place), ErrorCode::None, "it still reads");
+    assert_eq!(elect(&cluster, &place), ErrorCode::None, "recovery should still be in progress");
     cluster.bucket.change_faults(|faults| (faults.slow, faults.reach) = (Duration::ZERO, Reach::Down));
     cluster.world.run_for(MINUTE);
     cluster.bucket.change_faults(|faults| faults.reach = Reach::Up);

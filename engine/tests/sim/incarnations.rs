@@ -1,5 +1,5 @@
-//! What incarnations leave in a bucket once they are over (R23), and what stays: that of a cluster that lives, and what somebody may
-//! still need.
+//! Garbage collection of the objects of earlier cluster incarnations (R23). Objects of a live cluster, and objects that
+//! may still be needed, must be kept.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::recovery::{copy, crash_everything, forget_metadata, start_everything,
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
-/// Labels are renewed, and others looked for, every two seconds.
+/// Covers several rounds of label renewal and scanning, which run every two seconds.
 const A_FEW_LOOKS: Duration = Duration::from_secs(10);
 
 fn started(seed: u64) -> Cluster {
@@ -27,23 +27,23 @@ fn started(seed: u64) -> Cluster {
 fn create(cluster: &Cluster, topic: &'static str, ack: &'static str) {
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(topic, 1, 2, &[("remote.wal.ack", ack)]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     checks::wait_full_isr(cluster, &[(topic.to_owned(), 0)]);
 }
 
-/// How many objects of an incarnation have names that go on like this.
+/// Counts the objects of an incarnation whose remaining key starts with `kind`.
 fn left(cluster: &Cluster, incarnation: &str, kind: &str) -> usize {
     let begin = format!("wal/{incarnation}/{kind}");
     cluster.bucket.keys().iter().filter(|key| key.as_str().starts_with(&begin)).count()
 }
 
 fn incarnations(cluster: &Cluster) -> BTreeSet<String> {
-    let part = |key: &ObjectKey| key.as_str().split('/').nth(1).expect("every name has an incarnation").to_owned();
+    let part = |key: &ObjectKey| key.as_str().split('/').nth(1).expect("key should contain an incarnation").to_owned();
     cluster.bucket.keys().iter().map(part).collect()
 }
 
 #[test]
-fn what_was_written_before_a_controller_was_restored_goes_when_nobody_needs_it() {
+fn objects_from_before_controller_restore_are_deleted_when_unneeded() {
     let mut cluster = started(1);
     create(&cluster, "orders", "replica");
     create(&cluster, "ledger", "object");
@@ -71,26 +71,34 @@ fn what_was_written_before_a_controller_was_restored_goes_when_nobody_needs_it()
         cluster.world.run_for(A_FEW_LOOKS);
         ["wal/", "gapless/", "label"].map(|kind| left(cluster, &first, kind) > 0)
     };
-    assert_eq!(look(&cluster, HOUR * 23), [true; 3], "the day is not over");
-    assert_eq!(look(&cluster, HOUR * 2), [false, true, true], "what replicas hold as well goes");
-    assert_eq!(look(&cluster, HOUR * 24 * 8), [false, true, true], "a run of the ledger lies there");
+    assert_eq!(look(&cluster, HOUR * 23), [true; 3], "all objects must be kept for a day");
+    assert_eq!(look(&cluster, HOUR * 2), [false, true, true], "objects with replica acks should be deleted");
+    assert_eq!(
+        look(&cluster, HOUR * 24 * 8),
+        [false, true, true],
+        "the ledger topic still has a WAL epoch in this incarnation"
+    );
     let kafka = Kafka::new("admin", &cluster.hosts());
     let deleting = async move { kafka.delete_topic("ledger").await };
-    cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("it is deleted");
-    assert_eq!(look(&cluster, HOUR * 24 * 8), [false, true, true], "folders remember what the controller has lost");
+    cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("topic deletion timed out");
+    assert_eq!(
+        look(&cluster, HOUR * 24 * 8),
+        [false, true, true],
+        "the brokers still record that the controller lost metadata"
+    );
     for number in 0..cluster.brokers.len() {
         cluster.crash_broker(number, sakia_io::sim::Crash::Kill);
         forget_metadata(&cluster, number);
         cluster.start_broker(number);
     }
     checks::wait_full_isr(&cluster, &[("orders".to_owned(), 0)]);
-    assert_eq!(look(&cluster, HOUR * 24 * 6), [false, true, true], "nor is a week");
+    assert_eq!(look(&cluster, HOUR * 24 * 6), [false, true, true], "sequenced objects must be kept for a week");
     assert_eq!(look(&cluster, HOUR * 24 * 2), [false; 3]);
-    assert_eq!(incarnations(&cluster).len(), 1, "the present one stays");
+    assert_eq!(incarnations(&cluster).len(), 1, "the current incarnation must be kept");
 }
 
 #[test]
-fn a_cluster_that_shares_the_prefix_by_mistake_keeps_what_it_alone_may_hold_while_it_lives() {
+fn live_cluster_sharing_the_prefix_keeps_its_sequenced_objects() {
     let cluster = started(2);
     let name = Uuid::from_bytes([7; 16]).to_string();
     let other = KeySpace::new("wal", &name);
@@ -98,7 +106,7 @@ fn a_cluster_that_shares_the_prefix_by_mistake_keeps_what_it_alone_may_hold_whil
     let write = |keys: Vec<ObjectKey>| {
         let bucket = cluster.bucket.clone();
         let writing = async move { keys.iter().for_each(|key| bucket.overwrite(key, Bytes::from_static(b"000"))) };
-        cluster.world.block_on(&cluster.outside, MINUTE, writing).expect("nothing is waited for");
+        cluster.world.block_on(&cluster.outside, MINUTE, writing).expect("task should complete immediately");
     };
     let look = |after: Duration| {
         cluster.bucket.age(after);
@@ -110,7 +118,7 @@ fn a_cluster_that_shares_the_prefix_by_mistake_keeps_what_it_alone_may_hold_whil
         assert_eq!(look(HOUR * 12)[1..], [1, 1]);
         write(vec![other.wal_object(stream, sequence), other.label()]);
     }
-    assert_eq!(look(HOUR * 12), [21, 1, 1], "what is written goes on as a whole");
+    assert_eq!(look(HOUR * 12), [21, 1, 1], "a stream that is still written should be kept whole");
     assert_eq!(look(HOUR * 24), [0, 1, 1]);
-    assert_eq!(look(HOUR * 24 * 7), [0; 3], "nobody has renewed its label for a week");
+    assert_eq!(look(HOUR * 24 * 7), [0; 3], "the label has not been renewed for a week");
 }

@@ -76,7 +76,7 @@ fn remote_log_metadata_ignores_broker_retention_defaults() {
         let configs = [("remote.storage.enable", "true"), ("retention.ms", "-1"), ("retention.bytes", "-1")];
         kafka.create_topic("cold", 1, 2, &configs).await;
     };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("the topics are created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let rig = Rig { cluster, history: History::new(), place: ("cold".to_owned(), 0) };
     rig.write(&rig.place);
     rig.cluster.world.run_for(10 * SECOND);

@@ -1,7 +1,6 @@
-//! A Kafka client's view of a cluster: metadata, connections by broker, and the requests that tests send.
+//! A minimal Kafka client: a metadata cache, one connection per broker, and the requests that tests send.
 //!
-//! Path: producers, consumers and admins of the tests → `rpc::Peer` → the brokers. Nothing here retries by itself, except
-//! where its doc says so: what a client does about an error is part of the test.
+//! Methods do not retry unless their documentation says so, because error handling is part of what the tests check.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,19 +47,19 @@ use crate::history::Place;
 const LIMIT: Duration = Duration::from_secs(3);
 const PORT: u16 = 9092;
 
-/// What a client did not get.
+/// The reason a request failed.
 #[derive(Debug)]
 pub enum Trouble {
-    /// No answer: whatever was asked may have happened.
+    /// No response arrived. The request may or may not have taken effect.
     #[expect(dead_code, reason = "shown when a test fails")]
     Unanswered(RpcError),
-    /// A Kafka error.
+    /// The broker returned an error code.
     Code(ErrorCode),
-    /// The metadata names no leader, or nobody gave any.
+    /// The metadata is unavailable or lists no leader.
     NoLeader,
 }
 
-/// What an error code of an answer means.
+/// Converts a Kafka error code to a `Result`.
 pub fn checked(code: i16) -> Result<(), Trouble> {
     match ErrorCode::from_wire(code) {
         ErrorCode::None => Ok(()),
@@ -74,7 +73,7 @@ impl From<RpcError> for Trouble {
     }
 }
 
-/// One partition, as metadata shows it.
+/// The cached metadata of a partition.
 #[derive(Clone, Debug)]
 pub struct PartitionView {
     pub leader: Option<i32>,
@@ -83,14 +82,14 @@ pub struct PartitionView {
     pub isr: Vec<i32>,
 }
 
-/// One topic, as metadata shows it.
+/// The cached metadata of a topic.
 #[derive(Clone, Debug)]
 pub struct TopicView {
     pub id: Uuid,
     pub partitions: Vec<PartitionView>,
 }
 
-/// A client. Used on one client shard.
+/// A Kafka client. It must stay on the shard that created it.
 pub struct Kafka {
     name: String,
     hosts: Vec<String>,
@@ -98,12 +97,12 @@ pub struct Kafka {
     peers: RefCell<BTreeMap<String, Rc<Peer>>>,
     brokers: RefCell<BTreeMap<i32, String>>,
     topics: RefCell<BTreeMap<String, TopicView>>,
-    /// Topics that were deleted: a broker that has not heard of it may still name them.
+    /// IDs of deleted topics, which a broker with stale metadata may still list.
     gone: RefCell<BTreeSet<Uuid>>,
 }
 
 impl Kafka {
-    /// A client that knows these hosts.
+    /// Creates a client with `name` as its client ID and `hosts` as its bootstrap servers.
     pub fn new(name: &str, hosts: &[String]) -> Rc<Self> {
         Rc::new(Self {
             name: name.to_owned(),
@@ -130,20 +129,21 @@ impl Kafka {
         peer.clone()
     }
 
-    /// The connection to a broker.
+    /// Returns the connection to a broker, or [`ClientError::NoLeader`] if its address is unknown.
     pub fn peer(&self, broker: i32) -> Result<Rc<Peer>, Trouble> {
         let host = self.brokers.borrow().get(&broker).cloned().ok_or(Trouble::NoLeader)?;
         Ok(self.peer_at(&host))
     }
 
-    /// Some broker; another one at the next call.
+    /// Returns a connection to the next bootstrap host, in round-robin order.
     fn any_peer(&self) -> Rc<Peer> {
         let number = self.next_host.get();
         self.next_host.set(number + 1);
         self.peer_at(&self.hosts[number % self.hosts.len()])
     }
 
-    /// Asks one broker for metadata of these topics. A leadership that is older than a known one is not taken.
+    /// Fetches the metadata of `topics` from one broker. Ignores partitions whose leader epoch is older than the cached
+    /// one.
     pub async fn refresh(&self, topics: &[&str]) -> Result<(), Trouble> {
         let wanted =
             topics.iter().map(|name| MetadataRequestTopic { name: Some((*name).to_owned()), ..Default::default() });
@@ -170,7 +170,7 @@ impl Kafka {
                     isr: row.isr_nodes.clone(),
                 });
             }
-            let name = topic.name.expect("asked by name");
+            let name = topic.name.expect("topic was requested by name");
             if let Some(before) = known.get(&name).filter(|before| before.id == topic.topic_id) {
                 for (view, before) in partitions.iter_mut().zip(&before.partitions) {
                     if before.leader_epoch > view.leader_epoch {
@@ -183,17 +183,17 @@ impl Kafka {
         Ok(())
     }
 
-    /// How many brokers were ever told to serve.
+    /// Returns the number of brokers that metadata responses have listed so far.
     pub fn brokers_known(&self) -> usize {
         self.brokers.borrow().len()
     }
 
-    /// What is known of a topic.
+    /// Returns the cached metadata of a topic.
     pub fn topic(&self, topic: &str) -> Option<TopicView> {
         self.topics.borrow().get(topic).cloned()
     }
 
-    /// What is known of a partition; asks for metadata if nothing is.
+    /// Returns the topic ID and the cached metadata of a partition, fetching them if necessary.
     pub async fn partition(&self, topic: &str, partition: usize) -> Result<(Uuid, PartitionView), Trouble> {
         if self.topic(topic).is_none() {
             self.refresh(&[topic]).await?;
@@ -203,7 +203,7 @@ impl Kafka {
         Ok((view.id, partition))
     }
 
-    /// Creates a topic and returns once a broker knows all of its leaders; tries again until it can.
+    /// Creates a topic and waits until all of its partitions have a leader. Retries on transient errors.
     pub async fn create_topic(&self, name: &str, partitions: i32, replicas: i16, configs: &[(&str, &str)]) {
         let config = |(name, value): &(&str, &str)| CreatableTopicConfig {
             name: (*name).to_owned(),
@@ -222,7 +222,9 @@ impl Kafka {
                 match ErrorCode::from_wire(answer.topics[0].error_code) {
                     ErrorCode::None | ErrorCode::TopicAlreadyExists => break,
                     ErrorCode::NotController | ErrorCode::RequestTimedOut | ErrorCode::InvalidReplicationFactor => {}
-                    code => panic!("{name} cannot be created: {} {:?}", code.name(), answer.topics[0].error_message),
+                    code => {
+                        panic!("failed to create topic {name}: {} {:?}", code.name(), answer.topics[0].error_message)
+                    }
                 }
             }
             sleep(Duration::from_millis(50)).await;
@@ -234,7 +236,7 @@ impl Kafka {
         }
     }
 
-    /// Sets one setting of a topic; tries again until it is done.
+    /// Sets one topic config. Retries on transient errors.
     pub async fn alter_topic(&self, topic: &str, name: &str, value: &str) {
         let config = AlterableConfig { name: name.to_owned(), config_operation: 0, value: Some(value.to_owned()) };
         let resource =
@@ -246,7 +248,7 @@ impl Kafka {
                     ErrorCode::None => return,
                     ErrorCode::NotController | ErrorCode::RequestTimedOut => {}
                     code => {
-                        panic!("{topic} cannot be changed: {} {:?}", code.name(), answer.responses[0].error_message)
+                        panic!("failed to alter topic {topic}: {} {:?}", code.name(), answer.responses[0].error_message)
                     }
                 }
             }
@@ -254,7 +256,7 @@ impl Kafka {
         }
     }
 
-    /// A setting of a topic, as some broker has it.
+    /// Returns the value of a topic config, according to any broker.
     pub async fn setting(&self, topic: &str, name: &str) -> Result<Option<String>, Trouble> {
         let configuration_keys = Some(vec![name.to_owned()]);
         let resource =
@@ -266,12 +268,13 @@ impl Kafka {
         Ok(result.configs.into_iter().next().and_then(|setting| setting.value))
     }
 
-    /// Wants preferred replicas to lead all partitions again. Gives what is said of each where another one led.
+    /// Triggers a preferred leader election for all partitions. Returns a result for each partition that had another
+    /// leader.
     pub async fn elect_preferred(&self) -> Result<Vec<PartitionResult>, Trouble> {
         self.elect(0, None).await
     }
 
-    /// Has somebody lead a partition who may lack something.
+    /// Triggers an unclean leader election for a partition.
     pub async fn elect_uncleanly(&self, (topic, partition): &Place) -> Result<ErrorCode, Trouble> {
         let asked = TopicPartitions { topic: topic.clone(), partitions: vec![*partition] };
         let results = self.elect(1, Some(vec![asked])).await?;
@@ -285,14 +288,14 @@ impl Kafka {
         Ok(answer.replica_election_results.into_iter().flat_map(|topic| topic.partition_result).collect())
     }
 
-    /// Deletes a topic that is there; tries again until somebody says that it is gone. By its id: a request that the network
-    /// holds for long may arrive when another topic has its name.
+    /// Deletes an existing topic, retrying on transient errors. The request uses the topic ID, because a delayed
+    /// request could arrive after the name has been reused.
     pub async fn delete_topic(&self, name: &str) {
         while self.topic(name).is_none() {
             let _ = self.refresh(&[name]).await;
             sleep(Duration::from_millis(20)).await;
         }
-        let topic_id = self.topics.borrow_mut().remove(name).expect("the topic is known").id;
+        let topic_id = self.topics.borrow_mut().remove(name).expect("metadata should be available").id;
         let topics = vec![DeleteTopicState { name: None, topic_id }];
         let request = DeleteTopicsRequest { topics, timeout_ms: 2000, ..DeleteTopicsRequest::default() };
         loop {
@@ -300,7 +303,7 @@ impl Kafka {
                 match ErrorCode::from_wire(answer.responses[0].error_code) {
                     ErrorCode::None | ErrorCode::UnknownTopicId => break,
                     ErrorCode::NotController | ErrorCode::RequestTimedOut => {}
-                    code => panic!("{name} cannot be deleted: {}", code.name()),
+                    code => panic!("failed to delete topic {name}: {}", code.name()),
                 }
             }
             sleep(Duration::from_millis(50)).await;
@@ -308,7 +311,7 @@ impl Kafka {
         self.gone.borrow_mut().insert(topic_id);
     }
 
-    /// The group's coordinator, as some broker says.
+    /// Finds the group's coordinator and returns the connection to it.
     async fn coordinator(&self, group: &str) -> Result<Rc<Peer>, Trouble> {
         let request = FindCoordinatorRequest { key: group.to_owned(), ..FindCoordinatorRequest::default() };
         let answer = self.any_peer().call(&request, 3, LIMIT).await?;
@@ -339,7 +342,7 @@ impl Kafka {
         checked(answer.topics[0].partitions[0].error_code)
     }
 
-    /// The offset that a group holds; -1 if it has none.
+    /// Returns the group's committed offset, or -1 if it has none.
     pub async fn committed(&self, group: &str, place: &Place) -> Result<i64, Trouble> {
         let topic = OffsetFetchRequestTopic { name: place.0.clone(), partition_indexes: vec![place.1] };
         let request = OffsetFetchRequest {
@@ -354,7 +357,7 @@ impl Kafka {
         Ok(row.committed_offset)
     }
 
-    /// A new producer id, epoch 0.
+    /// Allocates a producer ID and returns it with its epoch, which is 0.
     pub async fn producer_id(&self) -> Result<(i64, i16), Trouble> {
         let request = InitProducerIdRequest::default();
         let answer = self.any_peer().call(&request, 4, LIMIT).await?;
@@ -370,10 +373,10 @@ impl Kafka {
             ProduceRequest { transactional_id: None, acks: batch.acks, timeout_ms: 1500, topic_data: vec![topic] };
         let answer = self.peer(to)?.call(&request, 13, LIMIT).await?;
         let row = answer.responses.first().and_then(|topic| topic.partition_responses.first());
-        Ok(row.expect("an answer has the rows of its request").clone())
+        Ok(row.expect("response should contain the requested partition").clone())
     }
 
-    /// Sends a batch to the first partition of a topic until it is acknowledged. Gives where it stands.
+    /// Produces a batch to partition 0 with acks=all, retrying until it is acknowledged. Returns its base offset.
     pub async fn send(&self, topic: &str, records: &Bytes) -> i64 {
         loop {
             let _ = self.refresh(&[topic]).await;
@@ -391,7 +394,7 @@ impl Kafka {
         }
     }
 
-    /// Reads one partition from a broker.
+    /// Fetches one partition from a broker.
     pub async fn fetch(&self, from: i32, read: Read<'_>) -> Result<PartitionData, Trouble> {
         let partition = FetchPartition {
             partition: read.partition,
@@ -412,40 +415,42 @@ impl Kafka {
         let answer = self.peer(from)?.call(&request, 15, LIMIT).await?;
         checked(answer.error_code)?;
         let row = answer.responses.into_iter().next().and_then(|topic| topic.partitions.into_iter().next());
-        Ok(row.expect("an answer has the rows of its request"))
+        Ok(row.expect("response should contain the requested partition"))
     }
 
-    /// Keys and values of all records of a topic, by partition; empty where there is none. All brokers must be well.
+    /// Returns the keys and values of all records of a topic, by partition. Null is returned as empty. Panics if a
+    /// request fails.
     pub async fn records(&self, topic: &str) -> Vec<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.refresh(&[topic]).await.expect("the topic is known");
-        let view = self.topic(topic).expect("it exists");
+        self.refresh(&[topic]).await.expect("metadata should be available");
+        let view = self.topic(topic).expect("metadata should be available");
         let mut logs = Vec::new();
         for (partition, index) in view.partitions.iter().zip(0_i32..) {
-            let (leader, leader_epoch) = (partition.leader.expect("it is led"), partition.leader_epoch);
-            let number = usize::try_from(index).expect("not negative");
-            let end = self.offset(topic, number, LATEST).await.expect("its leader answers");
-            let mut offset = self.offset(topic, number, EARLIEST).await.expect("its leader answers");
+            let (leader, leader_epoch) =
+                (partition.leader.expect("partition should have a leader"), partition.leader_epoch);
+            let number = usize::try_from(index).expect("index is not negative");
+            let end = self.offset(topic, number, LATEST).await.expect("leader should respond");
+            let mut offset = self.offset(topic, number, EARLIEST).await.expect("leader should respond");
             let mut records = Vec::new();
             while offset < end {
                 let read = Read { id: view.id, partition: index, offset, leader_epoch, bytes_max: 1 << 20, rack: "" };
-                let row = self.fetch(leader, read).await.expect("the leader reads its log");
+                let row = self.fetch(leader, read).await.expect("leader should respond");
                 let of = |bytes: Option<&[u8]>| bytes.unwrap_or_default().to_vec();
                 for_each_record(&row.records.unwrap_or_default(), 1 << 20, |placed| {
                     records.push((of(placed.record.key), of(placed.record.value)));
                     offset = placed.offset.get() + 1;
                 })
-                .expect("the log holds records");
+                .expect("fetched batches should be valid");
             }
             logs.push(records);
         }
         logs
     }
 
-    /// ListOffsets at the leader: -1 the high watermark, -2 the log start.
+    /// Sends ListOffsets to the leader. Timestamp -1 requests the high watermark, and -2 the log start offset.
     pub async fn offset(&self, topic: &str, partition: usize, timestamp: i64) -> Result<i64, Trouble> {
         let (_, view) = self.partition(topic, partition).await?;
         let row = ListOffsetsPartition {
-            partition_index: i32::try_from(partition).expect("a few partitions"),
+            partition_index: i32::try_from(partition).expect("value fits the target type"),
             current_leader_epoch: -1,
             timestamp,
         };
@@ -458,10 +463,10 @@ impl Kafka {
         Ok(row.offset)
     }
 
-    /// Deletes the records of a partition below an offset; -1: everything that is committed. Whoever leads is asked, or anybody where
-    /// nobody knows the topic.
+    /// Deletes the records below `offset`, or below the high watermark if it is -1. The request goes to the leader, or
+    /// to any broker if the topic is unknown.
     pub async fn delete_records(&self, place: &Place, offset: i64) -> Result<DeleteRecordsPartitionResult, Trouble> {
-        let index = usize::try_from(place.1).expect("not negative");
+        let index = usize::try_from(place.1).expect("index is not negative");
         let leader = self.partition(&place.0, index).await.ok().and_then(|(_, view)| view.leader);
         let peer = leader.map_or_else(|| Ok(self.any_peer()), |leader| self.peer(leader))?;
         let partitions = vec![DeleteRecordsPartition { partition_index: place.1, offset }];
@@ -470,7 +475,8 @@ impl Kafka {
         Ok(answer.topics[0].partitions[0].clone())
     }
 
-    /// What the leader says of a partition: from where to where it is committed, and which leadership wrote what.
+    /// Returns the log start offset, the high watermark and the leader epoch history of a partition, according to its
+    /// leader.
     pub async fn committed_log(&self, topic: &str, partition: usize) -> Result<Committed, Trouble> {
         let start = Offset::new(self.offset(topic, partition, EARLIEST).await?);
         let high_watermark = Offset::new(self.offset(topic, partition, LATEST).await?);
@@ -479,7 +485,7 @@ impl Kafka {
         let (mut epochs, mut epoch) = (Vec::new(), view.leader_epoch);
         while epoch >= 0 {
             let row = OffsetForLeaderPartition {
-                partition: i32::try_from(partition).expect("a few partitions"),
+                partition: i32::try_from(partition).expect("value fits the target type"),
                 current_leader_epoch: view.leader_epoch,
                 leader_epoch: epoch,
             };
@@ -496,7 +502,7 @@ impl Kafka {
     }
 }
 
-/// One batch on its way.
+/// The parameters of a produce request with one batch.
 pub struct ProducedTo<'a> {
     pub topic: &'a str,
     pub id: Uuid,
@@ -505,7 +511,7 @@ pub struct ProducedTo<'a> {
     pub records: &'a Bytes,
 }
 
-/// One read.
+/// The parameters of a fetch request for one partition.
 pub struct Read<'a> {
     pub id: Uuid,
     pub partition: i32,

@@ -1,11 +1,12 @@
-//! What a disk lost or changed while its broker was down, under the boot that still runs (R3): the broker comes back as one that
-//! may lack something, not as one that was only killed. And what rots where nobody looks at a start.
+//! Data that a disk lost or corrupted while its broker was down, without a reboot (R3). The broker must register as
+//! possibly missing records, unlike after a plain process kill. The last test covers corruption in data that startup
+//! does not validate.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::sim::Crash;
+use sakia_io::sim::{Crash, sample_seeds};
 use sakia_io::{fs, sleep};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::scan;
@@ -25,7 +26,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 fn create(cluster: &Cluster, topic: &'static str, min_insync: &'static str) -> Place {
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(topic, 1, 2, &[("min.insync.replicas", min_insync)]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let place = (topic.to_owned(), 0);
     checks::wait_full_isr(cluster, std::slice::from_ref(&place));
     place
@@ -37,26 +38,30 @@ fn write(cluster: &Cluster, history: &Rc<History>, place: &Place, writer: &str) 
     cluster.spawn_awaited(history, running);
 }
 
-/// Changes a file of a machine on which nothing runs.
+/// Modifies a file in the log directory of a broker that is down.
 pub fn change(cluster: &Cluster, number: usize, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
     let machine = &cluster.brokers[number].machine;
     machine.up();
     let path = format!("{FOLDER}/{name}");
-    let mut bytes = machine.disk().content(&path).expect("it is there");
+    let mut bytes = machine.disk().content(&path).expect("file or object should exist");
     change(&mut bytes);
     let writing = async move { fs::replace_file(path.as_ref(), bytes).await };
-    cluster.world.block_on(machine, MINUTE, writing).expect("nothing else runs").expect("the disk works");
+    cluster
+        .world
+        .block_on(machine, MINUTE, writing)
+        .expect("disk operation timed out")
+        .expect("disk operation should succeed");
 }
 
-/// Both brokers are killed under load; the log of one is spoiled, and that one comes back first: at once, or when the controller
-/// has given up both.
+/// Kills both brokers under load, corrupts the log of one, and restarts that one first. The seed selects the broker,
+/// and whether it restarts immediately or after the controller has fenced both.
 fn spoiled(seed: u64, min_insync: &'static str, spoil: impl FnOnce(&mut Vec<u8>)) {
     let mut cluster = Cluster::started(seed, &Shape::default());
     let place = create(&cluster, "orders", min_insync);
     let history = History::new();
     write(&cluster, &history, &place, "w0");
     cluster.world.run_for(Duration::from_secs(3));
-    let damaged = usize::try_from(seed % 2).expect("0 or 1");
+    let damaged = usize::try_from(seed % 2).expect("value fits the target type");
     for number in [0, 1] {
         cluster.crash_broker(number, Crash::Kill);
     }
@@ -66,12 +71,15 @@ fn spoiled(seed: u64, min_insync: &'static str, spoil: impl FnOnce(&mut Vec<u8>)
     cluster.world.run_for(Duration::from_secs(4));
     cluster.start_broker(1 - damaged);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
-    assert!(cluster.is_broker_up(damaged) && !cluster.brokers[damaged].is_dead(), "seed {seed}: it goes on");
+    assert!(
+        cluster.is_broker_up(damaged) && !cluster.brokers[damaged].is_dead(),
+        "seed {seed}: the broker should keep running"
+    );
     checks::finish(&mut cluster, &history, &[]);
 }
 
 #[test]
-fn a_killed_broker_whose_log_lost_its_end_does_not_lead_what_the_others_hold() {
+fn killed_broker_with_truncated_log_does_not_become_leader() {
     for seed in 1..=4 {
         for min_insync in ["1", "2"] {
             spoiled(seed, min_insync, |bytes| bytes.truncate(bytes.len() / 2));
@@ -80,7 +88,7 @@ fn a_killed_broker_whose_log_lost_its_end_does_not_lead_what_the_others_hold() {
 }
 
 #[test]
-fn a_killed_broker_whose_log_has_a_turned_bit_does_not_lead_what_the_others_hold() {
+fn killed_broker_with_corrupt_log_does_not_become_leader() {
     for seed in 5..=8 {
         for min_insync in ["1", "2"] {
             spoiled(seed, min_insync, |bytes| {
@@ -92,11 +100,11 @@ fn a_killed_broker_whose_log_has_a_turned_bit_does_not_lead_what_the_others_hold
 }
 
 #[test]
-fn where_only_one_replica_is_left_it_serves_what_its_disk_kept() {
+fn only_replica_serves_what_remains_on_its_disk() {
     let mut cluster = Cluster::started(9, &Shape { brokers: 1, ..Shape::default() });
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 1, 1, &[]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let place = ("orders".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
     let history = History::new();
@@ -112,12 +120,12 @@ fn where_only_one_replica_is_left_it_serves_what_its_disk_kept() {
     });
     cluster.start_broker(0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
-    let after = checks::read_replica(&cluster.brokers[0], &place).expect("it has a log");
+    let after = checks::read_replica(&cluster.brokers[0], &place).expect("replica should have a log");
     assert!(after.bytes.len() > kept / 2 && after.bytes.len() <= kept, "{} of {kept}", after.bytes.len());
 }
 
 #[test]
-fn the_files_of_a_folder_say_nothing_of_an_earlier_topic_once_a_new_one_of_its_name_is_written() {
+fn checkpoint_files_drop_offsets_of_deleted_topic_when_name_is_reused() {
     let cluster = Cluster::started(10, &Shape::default());
     let place = create(&cluster, "orders", "1");
     let history = History::new();
@@ -126,26 +134,29 @@ fn the_files_of_a_folder_say_nothing_of_an_earlier_topic_once_a_new_one_of_its_n
     cluster.end_clients(&history);
     let kafka = Kafka::new("admin", &cluster.hosts());
     let deleting = async move { kafka.delete_topic("orders").await };
-    cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("it is deleted");
+    cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("topic deletion timed out");
     create(&cluster, "orders", "1");
     let history = History::new();
     write(&cluster, &history, &place, "w1");
-    // Less than it takes until the files are written anyway.
+    // This is shorter than the periodic checkpoint interval.
     cluster.world.run_for(Duration::from_millis(300));
-    let end = history.with(&place, |partition| i64::try_from(partition.acknowledged).expect("a few"));
+    let end =
+        history.with(&place, |partition| i64::try_from(partition.acknowledged).expect("value fits the target type"));
     assert!((1..60).contains(&end), "{end} records are acknowledged");
     for number in [0, 1] {
         for file in ["replication-offset-checkpoint", "recovery-point-offset-checkpoint"] {
             let content = cluster.brokers[number].machine.disk().content(format!("{FOLDER}/{file}"));
-            let text = String::from_utf8(content.expect("it is there")).expect("it is text");
+            let text = String::from_utf8(content.expect("file should exist")).expect("file should be UTF-8");
             let row = text.lines().find_map(|line| line.strip_prefix("orders 0 "));
-            let offset: i64 = row.expect("the partition has a row").parse().expect("it is a number");
-            assert!(offset <= end, "broker {number}: {file} says {offset} of {end} records");
+            let offset: i64 =
+                row.expect("the partition should have an entry").parse().expect("value should be a number");
+            assert!(offset <= end, "broker {number}: {file} has offset {offset}, but only {end} records exist");
         }
     }
 }
 
-/// A follower that is gone, then a leader that is killed and loses half of its log. What it held before. Topics beside that are not written.
+/// Kills the follower, and later kills the leader and truncates its log by half. `idle` lists additional topics that
+/// get no records. Returns the cluster, the partition, the leader and the original log bytes.
 fn last_leader_loses_half(seed: u64, idle: &[&'static str]) -> (Cluster, Place, usize, Vec<u8>) {
     let mut cluster = Cluster::started(seed, &Shape::default());
     let place = create(&cluster, "orders", "1");
@@ -160,43 +171,44 @@ fn last_leader_loses_half(seed: u64, idle: &[&'static str]) -> (Cluster, Place, 
     cluster.world.run_for(Duration::from_secs(4));
     cluster.end_clients(&history);
     cluster.world.run_for(Duration::from_secs(2));
-    let held = checks::read_replica(&cluster.brokers[leader], &place).expect("it has a log").bytes;
+    let held = checks::read_replica(&cluster.brokers[leader], &place).expect("replica should have a log").bytes;
     cluster.crash_broker(leader, Crash::Kill);
     change(&cluster, leader, "orders-0/00000000000000000000.log", |bytes| bytes.truncate(bytes.len() / 2));
     (cluster, place, leader, held)
 }
 
 #[test]
-fn what_the_disk_of_the_last_leader_lost_comes_back_from_the_bucket() {
-    for seed in 11..=14 {
+fn last_leader_restores_lost_records_from_remote_wal() {
+    for seed in sample_seeds(11..=14) {
         let (mut cluster, place, leader, held) = last_leader_loses_half(seed, &[]);
         cluster.start_broker(leader);
         cluster.world.run_for(Duration::from_secs(4));
-        let found = checks::read_replica(&cluster.brokers[leader], &place).expect("it has a log").bytes;
+        let found = checks::read_replica(&cluster.brokers[leader], &place).expect("replica should have a log").bytes;
         assert!(!held.is_empty() && held == found, "seed {seed}: {} of {} bytes", found.len(), held.len());
     }
 }
 
-/// Rule: R20.
+/// Covers R20.
 #[test]
-fn a_follower_that_is_elected_uncleanly_takes_what_its_leader_had_put_into_the_bucket() {
-    for seed in 11..=14 {
+fn unclean_leader_recovers_previous_leaders_records_from_remote_wal() {
+    for seed in sample_seeds(11..=14) {
         let (mut cluster, place, leader, held) = last_leader_loses_half(seed, &[]);
-        let log =
-            |cluster: &Cluster| checks::read_replica(&cluster.brokers[1 - leader], &place).expect("it has one").bytes;
+        let log = |cluster: &Cluster| {
+            checks::read_replica(&cluster.brokers[1 - leader], &place).expect("replica should have a log").bytes
+        };
         cluster.start_broker(1 - leader);
         cluster.world.run_for(Duration::from_secs(4));
-        assert!(log(&cluster).len() < held.len() / 2, "seed {seed}: it was away for most of the time");
+        assert!(log(&cluster).len() < held.len() / 2, "seed {seed}: the follower should have missed most records");
         assert_eq!(elect(&cluster, &place), ErrorCode::None);
         cluster.world.run_for(Duration::from_secs(4));
         assert!(log(&cluster) == held, "seed {seed}: {} of {} bytes", log(&cluster).len(), held.len());
     }
 }
 
-/// To list what a busy broker leaves in an hour takes longer than one answer may; and of a log that was idle nothing is found, however many
-/// objects are looked at. Neither costs the other one its records.
+/// Listing an hour of a busy broker's objects takes longer than one request timeout, and the scan never finds records
+/// of the idle partition. Neither may prevent the recovery of the active partition.
 #[test]
-fn what_the_disk_of_the_last_leader_lost_comes_back_from_a_bucket_that_is_full_and_slow() {
+fn last_leader_restores_lost_records_from_large_slow_bucket() {
     let (mut cluster, place, leader, held) = last_leader_loses_half(16, &["idle"]);
     let (bucket, broker) = (cluster.bucket.clone(), BrokerId::new(cluster.brokers[leader].id));
     let filling = async move {
@@ -205,7 +217,7 @@ fn what_the_disk_of_the_last_leader_lost_comes_back_from_a_bucket_that_is_full_a
             bucket.overwrite(&space.wal_object(stream, number), Bytes::from_static(b"an older object"));
         }
     };
-    cluster.world.block_on(&cluster.outside, MINUTE, filling).expect("it takes no time");
+    cluster.world.block_on(&cluster.outside, MINUTE, filling).expect("task should complete immediately");
     cluster.bucket.change_faults(|faults| faults.slow = Duration::from_millis(1500));
     cluster.start_broker(leader);
     let found = || checks::read_replica(&cluster.brokers[leader], &place).map_or(0, |replica| replica.bytes.len());
@@ -219,7 +231,7 @@ fn what_the_disk_of_the_last_leader_lost_comes_back_from_a_bucket_that_is_full_a
 }
 
 #[test]
-fn a_bucket_that_does_not_answer_delays_the_last_leader_but_not_for_ever() {
+fn bucket_outage_delays_last_leader_for_bounded_time() {
     let (mut cluster, place, leader, held) = last_leader_loses_half(15, &[]);
     cluster.bucket.change_faults(|faults| faults.reach = Reach::Down);
     cluster.start_broker(leader);
@@ -227,17 +239,18 @@ fn a_bucket_that_does_not_answer_delays_the_last_leader_but_not_for_ever() {
     write(&cluster, &history, &place, "w1");
     let acknowledged = || history.with(&place, |partition| partition.acknowledged);
     cluster.world.run_for(Duration::from_secs(20));
-    assert_eq!(acknowledged(), 0, "the bucket may still answer");
+    assert_eq!(acknowledged(), 0, "the leader should still be waiting for the bucket");
     cluster.world.run_for(Duration::from_secs(30));
     assert!(acknowledged() > 100, "{} records", acknowledged());
-    let found = checks::read_replica(&cluster.brokers[leader], &place).expect("it has a log").bytes;
+    let found = checks::read_replica(&cluster.brokers[leader], &place).expect("replica should have a log").bytes;
     let common = held.iter().zip(&found).take_while(|(left, right)| left == right).count();
     assert!(common > held.len() / 3 && common < held.len() * 2 / 3, "{common} of {} bytes", held.len());
 }
 
 const GROUPS: i64 = 100;
 
-/// Turns bits of a batch of the offsets topic, and gives what groups hold of what each of them committed in one batch.
+/// Commits one offset per group, each in its own batch, and corrupts byte `byte` of batch `number`. Returns the
+/// committed offset of each group after a restart.
 fn held_of_damaged_offsets(seed: u64, number: usize, byte: usize) -> Vec<i64> {
     let texts = [("offsets.topic.num.partitions", "1"), ("offsets.topic.replication.factor", "1")];
     let settings = texts.map(|(name, value)| (name, value.to_owned())).into();
@@ -253,14 +266,14 @@ fn held_of_damaged_offsets(seed: u64, number: usize, byte: usize) -> Vec<i64> {
             }
         }
     };
-    cluster.world.block_on(&cluster.outside, MINUTE, committing).expect("all are committed");
-    // After a clean stop only the end of a log is looked at.
+    cluster.world.block_on(&cluster.outside, MINUTE, committing).expect("offset commits timed out");
+    // After a clean shutdown, startup validates only the end of a log.
     cluster.stop_broker(0);
     let (disk, path) = (cluster.brokers[0].machine.disk(), format!("{FOLDER}/__consumer_offsets-0/{:020}.log", 0));
-    let log = disk.content(&path).expect("it is there");
-    let at = scan(&log).nth(number).expect("it has a batch for each group").position + byte;
-    let turned = disk.damage(&path, u64::try_from(at).expect("a short log"), &[log[at] ^ 0x55]);
-    turned.expect("the byte is there");
+    let log = disk.content(&path).expect("file or object should exist");
+    let at = scan(&log).nth(number).expect("the log should have a batch for each group").position + byte;
+    let turned = disk.damage(&path, u64::try_from(at).expect("value fits the target type"), &[log[at] ^ 0x55]);
+    turned.expect("the position should be inside the file");
     cluster.start_broker(0);
     let kafka = Kafka::new("asking", &cluster.hosts());
     let asking = async move {
@@ -275,12 +288,13 @@ fn held_of_damaged_offsets(seed: u64, number: usize, byte: usize) -> Vec<i64> {
         }
         held
     };
-    cluster.world.block_on(&cluster.outside, MINUTE, asking).expect("the coordinator has loaded")
+    cluster.world.block_on(&cluster.outside, MINUTE, asking).expect("the coordinator should finish loading")
 }
 
 #[test]
-fn groups_go_on_without_a_damaged_batch_and_lose_no_other() {
-    // The format of the batch, which every reader looks at, and the committed offset, where its checksum alone tells of it.
+fn coordinator_skips_corrupt_batch_and_keeps_other_offsets() {
+    // Byte 16 is the magic byte, which every reader checks. Byte 99 is in the committed offset, which only the CRC
+    // protects.
     for byte in [16, 99] {
         let expected: Vec<i64> = (0..GROUPS).map(|number| if number == 5 { -1 } else { number }).collect();
         assert_eq!(held_of_damaged_offsets(17, 5, byte), expected, "byte {byte}");

@@ -1,14 +1,39 @@
-//! The product under the simulator: real broker and controller code, several machines, a bucket and clients in one thread,
-//! under a seed, in virtual time (DESIGN 9, 13).
+//! Deterministic simulation tests. Production broker and controller code runs on simulated machines, with a simulated
+//! object store and Kafka clients, on one thread and in virtual time. A seed determines the whole run, so every failure
+//! can be replayed. The checked invariants are described in docs/design/invariants.md.
 //!
-//! Reading order: `cluster` (machines and processes), `kafka` (a client's view of a cluster), `history` (what clients were
-//! told, and the invariants that can be checked at once), `witness` (the disks at that moment), `confirmed` (the bucket then, and in the end), `prefixes` (the disks all the time),
-//! `producer`, `consumer`, `churn`, `commits`, `creations`, `elections`, `ack_switches`, `checks` (the invariants of a cluster at rest), `path_steps` (where a batch is on its way), `scenario` (what happens in a run),
-//! `draw` (what a seed chooses), `steered` (what a test chooses), then the tests: `smoke`, `seeds`, `places`, `recovery`,
-//! `liveness`, `objects`, `taken_over`, `dead_streams`, `matrix`, `incarnations`, `moves`, `behind`, `uneven`, `controllers`, `clocks`, `damage`, `announced`, `direct`, `deletions`, `drained`, `read_replicas`, `control`, `memory`, `tier`, `tier_events`, `tier_steps`, `prepared`, `cold_reads`; and `planted`, which shows that the checks see what they are for.
+//! ```text
+//! cargo xtask sim --seeds 500 --start 1000   # run 500 random scenarios
+//! cargo xtask sim --seed 1234 --trace        # replay one seed with debug logging
+//! ```
 //!
-//! `SAKIA_SIM_SEEDS=500 SAKIA_SIM_START=1000 cargo test --release -p sakia-engine --test sim seeds` runs other seeds;
-//! `SAKIA_SIM_SEED=1234` one of them, with a line for everything that happens.
+//! `SAKIA_SIM_SAMPLE=N` makes most tests that loop over a fixed range of seeds run only one of them.
+//!
+//! # Harness
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `cluster` | Starts, stops and crashes brokers and controllers. |
+//! | `client` | A minimal Kafka client. |
+//! | `producer`, `consumer` | The main workload. Both report their results to `history`. |
+//! | `topic_churn`, `topic_creator`, `offset_commits`, `elections`, `ack_switches` | Background workloads. |
+//! | `scenario` | Runs a workload with a timeline of faults. |
+//! | `generator`, `scenario_builder` | Build a scenario from a seed, or by hand. |
+//! | `path_steps` | Aligns a fault with a step of the write path. |
+//! | `trace` | Prints or captures log output. |
+//!
+//! # Checkers
+//!
+//! | Module | What it checks |
+//! | --- | --- |
+//! | `history` | Responses to clients never contradict each other. |
+//! | `durability_checker` | An acknowledged batch is on the required number of disks. |
+//! | `wal_checker` | With `remote.wal.ack=object`, an acknowledged batch is in the remote WAL. |
+//! | `prefix_checker` | Replicas agree below their high watermarks at all times. |
+//! | `checks` | After all faults are healed, no record is lost, duplicated or reordered. |
+//!
+//! The other modules contain tests; start with `smoke`. `seeds` runs the random scenarios, and `planted` uses mutation
+//! testing to verify that the checkers detect real bugs.
 
 mod ack_switches;
 mod announced;

@@ -1,7 +1,8 @@
-//! The failover matrix: everything that may end a leadership, or what it has written, at each step of a batch on its way through the bucket,
-//! under each rule by which records are acknowledged. The rest is the seed's: whose batch it is, when, and for how long.
+//! The failover matrix: every kind of failure, at every step of the write path, under every acknowledgement mode. The
+//! seed chooses the affected broker and the timing.
 //!
-//! Here each failure runs by its name, once at each step; `seeds` runs a field for every fourth seed, and all of them in 960 seeds.
+//! Each test here runs one failure at every step. In `seeds`, every fourth seed runs one case, so 960 seeds cover the
+//! whole matrix.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::path_steps::PathStep;
 use crate::scenario::{Fault, Side, Step};
 use crate::steered::{Load, Required, Steered};
 
-/// What has to have a record before it is acknowledged.
+/// What must have a record before it is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Acks {
     Leader,
@@ -25,7 +26,8 @@ enum Acks {
 
 const RULES: [Acks; 3] = [Acks::Leader, Acks::Replicas, Acks::Objects];
 
-/// Of two brokers each leads a partition and follows in the other; the number is that of the batch's leader.
+/// Adds a failure to a scenario with two brokers, each of which leads one partition. The `usize` is the leader of the
+/// affected batch.
 type Failure = fn(&mut Random, usize, Steered) -> Steered;
 
 const FAILURES: [Failure; 10] = [
@@ -41,7 +43,7 @@ const FAILURES: [Failure; 10] = [
     the_follower_and_then_the_leader_die,
 ];
 
-/// A field: what goes wrong, at which step, and who acknowledges.
+/// One case of the matrix.
 #[derive(Clone, Copy)]
 struct Field {
     failure: Failure,
@@ -49,15 +51,15 @@ struct Field {
     acks: Acks,
 }
 
-/// What is left of a run.
+/// The result of running a case.
 struct Ended {
     trace_hash: u64,
     bucket: SimulatedBucket,
 }
 
-/// One field, by the seed. Gives the trace's hash.
+/// Runs the case that `seed` selects. Returns the trace hash.
 pub fn run(seed: u64) -> u64 {
-    let place = usize::try_from(seed / 4).expect("64 bits");
+    let place = usize::try_from(seed / 4).expect("value fits the target type");
     let (failures, rules) = (FAILURES.len(), RULES.len());
     let field = Field {
         failure: FAILURES[place % failures],
@@ -82,17 +84,17 @@ impl Field {
         let steered = (self.failure)(&mut random, leader, steered).meeting(self.step, leader);
         let mut bucket = None;
         let trace_hash = steered.run_beside(seed, |run| bucket = Some(run.cluster.bucket.clone()));
-        Ended { trace_hash, bucket: bucket.expect("the run has begun") }
+        Ended { trace_hash, bucket: bucket.expect("the hook should have run") }
     }
 }
 
-/// Runs a failure once at each step, under the rules in turn.
+/// Runs a failure once at each step, cycling through the acknowledgement modes.
 fn every_step(failure: Failure) -> Vec<(Acks, Ended)> {
     let steps = PathStep::ALL.into_iter().zip(RULES.into_iter().cycle()).zip(1..);
     steps.map(|((step, acks), seed)| (acks, Field { failure, step, acks }.run(seed))).collect()
 }
 
-/// A moment of the load, and one that lies so much later.
+/// Returns a random interval in milliseconds during the workload, with a length from `lengths`.
 fn span(random: &mut Random, lengths: std::ops::Range<u64>) -> std::ops::Range<u64> {
     let begin = random.within(300..2500);
     begin..begin + random.within(lengths)
@@ -123,11 +125,11 @@ fn a_leader_pauses_and_returns(random: &mut Random, leader: usize, steered: Stee
 fn the_reply_to_a_put_is_lost(random: &mut Random, leader: usize, steered: Steered) -> Steered {
     let dies = span(random, 100..2000);
     let lost = dies.start.saturating_sub(random.within(0..60));
-    let replies = u32::try_from(random.within(1..6)).expect("a few");
+    let replies = u32::try_from(random.within(1..6)).expect("value fits the target type");
     steered.at(lost, Step::Happens(Fault::LosePutReplies(replies))).during(dies, &Fault::Kill(leader))
 }
 
-/// What a leader tells of its objects does not arrive, and then it dies.
+/// The leader's object references do not reach the follower, and then the leader dies.
 fn references_are_lost(random: &mut Random, leader: usize, steered: Steered) -> Steered {
     let cut = span(random, 50..800);
     let dies = cut.end + random.within(0..100);
@@ -143,8 +145,8 @@ fn a_seal_races_with_a_live_writer(random: &mut Random, leader: usize, steered: 
         .during(away, &Fault::Cut(Side::Broker(writer), Side::Broker(1 - writer)))
 }
 
-/// Objects go almost at once, also those that a replica still lacks, which leads later on. Where they alone confirm, the slow store has to
-/// have their records first.
+/// WAL objects expire almost immediately, including those that the future leader has not fetched yet. With object acks,
+/// their records must be tiered first.
 fn a_slot_was_collected(random: &mut Random, leader: usize, steered: Steered) -> Steered {
     let (replica, away) = (1 - leader, span(random, 2000..3000));
     let dies = away.end.saturating_sub(random.within(0..400));
@@ -185,13 +187,13 @@ at_every_step! {
 }
 
 #[test]
-fn nothing_is_lost_when_a_slot_was_collected() {
+fn nothing_is_lost_when_objects_are_collected_before_failover() {
     let ended = every_step(a_slot_was_collected);
     for (_, Ended { bucket, .. }) in ended.into_iter().filter(|(acks, _)| *acks == Acks::Objects) {
         let space = key_space(&bucket);
-        // Objects go in their order.
+        // Objects are deleted in order, so it is enough to check the first of each stream.
         let first_of = |key: &ObjectKey| space.stream_of_gapless(key).map(|stream| space.wal_object(stream, GAPLESS));
         let went = bucket.keys().iter().filter_map(first_of).any(|first| bucket.object(&first).is_none());
-        assert!(went, "no object was deleted that had confirmed records");
+        assert!(went, "no sequenced WAL object was deleted");
     }
 }

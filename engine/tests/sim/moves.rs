@@ -1,9 +1,9 @@
-//! Planned moves of leaderships: preferred replicas lead again, brokers stop and start, and nothing that was acknowledged is lost,
-//! acks=1 included (DESIGN 13.5).
+//! Planned leadership transfers: preferred leader elections and clean restarts must not lose any acknowledged record,
+//! even with acks=1.
 
 use std::time::Duration;
 
-use sakia_io::sim::Random;
+use sakia_io::sim::{Random, sample_seeds};
 use sakia_protocol::api::error::ErrorCode;
 
 use crate::checks;
@@ -15,7 +15,7 @@ use crate::steered::{Load, Required, Steered};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Three brokers are restarted one after the other, under writers with acks=1; leaders go back all the time.
+/// Restarts three brokers one at a time, with acks=1 producers and continuous preferred leader elections.
 pub fn restarts_one_after_the_other(random: &mut Random) -> Steered {
     let mut steered = Steered::new(3, Required::One).planned().load(Load {
         leader_writers: 2,
@@ -25,26 +25,26 @@ pub fn restarts_one_after_the_other(random: &mut Random) -> Steered {
     });
     for broker in 0..3 {
         let stops = 700 + 2400 * broker + random.within(0..400);
-        let number = usize::try_from(broker).expect("three");
+        let number = usize::try_from(broker).expect("value fits the target type");
         steered = steered.during(stops..stops + random.within(100..900), &Fault::StopCleanly(number));
     }
     steered
 }
 
 #[test]
-fn a_planned_move_loses_no_record_that_acks_1_acknowledged() {
-    for seed in 1..=12 {
+fn planned_transfer_loses_no_acks_1_records() {
+    for seed in sample_seeds(1..=12) {
         restarts_one_after_the_other(&mut Random::seeded(seed)).run(seed);
     }
 }
 
-/// A topic whose first broker was restarted, with every replica in sync again.
+/// Creates a topic, restarts the first broker, and waits until all replicas are in sync again.
 fn after_a_restart(interval: &str) -> (Cluster, Vec<Place>) {
     let settings = vec![("leader.imbalance.check.interval.seconds", interval.to_owned())];
     let mut cluster = Cluster::started(7, &Shape { settings, ..Shape::default() });
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 6, 2, &[]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let places: Vec<Place> = (0..6).map(|partition| ("orders".to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &places);
     cluster.stop_broker(0);
@@ -62,30 +62,30 @@ fn imbalance(cluster: &Cluster) -> u64 {
 }
 
 #[test]
-fn leaders_go_back_to_the_preferred_replica_by_themselves() {
+fn leadership_returns_to_preferred_replica_automatically() {
     let (cluster, places) = after_a_restart("5");
     cluster.world.run_for(Duration::from_secs(1));
     let balanced = cluster.world.run_until(Duration::from_secs(10), |_| imbalance(&cluster) == 0);
-    balanced.expect("the controller looks every 5 s");
+    balanced.expect("the controller should rebalance every 5 seconds");
     let leaders: Vec<usize> = places.iter().map(|place| checks::leader_of(&cluster, place)).collect();
     assert_eq!(leaders.iter().filter(|leader| **leader == 0).count(), 3, "{leaders:?}");
 }
 
 #[test]
-fn an_administrator_has_preferred_replicas_lead_again_and_is_told_when_they_do() {
+fn preferred_leader_election_reports_moved_partitions() {
     let (cluster, _) = after_a_restart("300");
     cluster.world.run_for(Duration::from_secs(1));
-    assert_eq!(imbalance(&cluster), 3, "one broker leads everything");
+    assert_eq!(imbalance(&cluster), 3, "one broker should lead all partitions");
     let before = elections(&cluster);
     assert!(before >= 3, "{before} elections");
     for expected in [3, 0] {
         let kafka = Kafka::new("admin", &cluster.hosts());
         let electing = async move { kafka.elect_preferred().await };
-        let results = cluster.world.block_on(&cluster.outside, MINUTE, electing).expect("somebody answers");
-        let results = results.expect("the controller is up");
-        assert_eq!(results.len(), expected, "partitions that have the leader they want are left out");
+        let results = cluster.world.block_on(&cluster.outside, MINUTE, electing).expect("request should complete");
+        let results = results.expect("request should succeed");
+        assert_eq!(results.len(), expected, "partitions that already have their preferred leader should be omitted");
         assert!(results.iter().all(|result| result.error_code == ErrorCode::None.code()), "{results:?}");
     }
     cluster.world.run_for(Duration::from_secs(2));
-    assert_eq!(elections(&cluster), before + 3, "each other leader is counted once");
+    assert_eq!(elections(&cluster), before + 3, "each leader change should be counted once");
 }

@@ -1,9 +1,9 @@
-//! Topics whose acks=all the bucket confirms (`remote.wal.ack=object`, R14 to R18): what was acknowledged outlives every disk.
+//! Tests of `remote.wal.ack=object` (R14 to R18): acknowledged records survive the loss of every disk.
 
 use std::ops::Range;
 use std::time::Duration;
 
-use sakia_io::sim::{Crash, Random};
+use sakia_io::sim::{Crash, Random, sample_seeds};
 use sakia_remote::ObjectKey;
 use sakia_remote::cost::Verb;
 use sakia_remote::key::GAPLESS;
@@ -28,91 +28,92 @@ fn by_objects(brokers: usize) -> Steered {
     Steered::new(brokers, Required::One).config("remote.wal.ack", "object")
 }
 
-fn run(place: fn(&mut Random) -> Steered) {
-    for seed in 1..=4 {
-        place(&mut Random::seeded(seed)).run(seed);
+fn run(scenario: fn(&mut Random) -> Steered) {
+    for seed in sample_seeds(1..=4) {
+        scenario(&mut Random::seeded(seed)).run(seed);
     }
 }
 
 #[test]
-fn a_replaced_leader_that_goes_on_acknowledges_nothing_behind_its_seal() {
+fn deposed_leader_acknowledges_nothing_after_its_seal() {
     run(a_leader_goes_on_behind_its_seal);
 }
 
 #[test]
-fn a_leader_that_dies_while_it_opens_costs_nothing_that_the_one_before_it_acknowledged() {
+fn leader_crash_during_wal_recovery_loses_no_records() {
     run(a_successor_dies_while_it_opens);
 }
 
 #[test]
-fn leaders_may_change_while_the_bucket_is_away() {
+fn failover_during_bucket_outage_loses_no_records() {
     run(the_bucket_is_away_while_leaders_change);
 }
 
 #[test]
-fn what_was_not_answered_before_a_restart_of_everything_is_known_after_it() {
+fn producer_state_of_unacknowledged_batches_survives_full_restart() {
     run(everything_restarts_before_the_bucket_answers);
 }
 
 #[test]
-fn a_leader_that_reaches_the_bucket_long_after_its_successor_finds_the_seal() {
+fn deposed_leader_finds_seal_after_long_bucket_outage() {
     run(a_leader_reaches_the_bucket_late);
 }
 
 #[test]
-fn batches_that_are_on_their_way_when_a_leadership_begins_are_taken_in_turn() {
+fn batches_in_flight_during_failover_stay_in_order() {
     run(leaders_die_under_producers_far_away);
 }
 
 #[test]
-fn an_object_that_is_late_holds_up_what_stands_behind_it() {
+fn delayed_object_blocks_acknowledgement_of_later_objects() {
     run(leaders_die_while_earlier_objects_are_late);
 }
 
 #[test]
-fn objects_whose_puts_were_not_answered_count_once() {
+fn lost_put_responses_do_not_duplicate_records() {
     run(answers_of_puts_are_lost);
 }
 
 #[test]
-fn a_leader_that_comes_back_gives_up_what_others_did_not_build_on() {
+fn returning_leader_truncates_divergent_tail() {
     run(a_leader_comes_back_with_a_tail);
 }
 
 #[test]
-fn others_may_confirm_from_any_moment_on() {
+fn ack_mode_switch_during_failover_loses_no_records() {
     run(acks_are_switched_while_leaders_change);
 }
 
 #[test]
-fn a_bucket_that_comes_and_goes_while_others_are_to_confirm_costs_nothing() {
-    for seed in 1..=12 {
+fn ack_mode_switch_during_bucket_outages_loses_no_records() {
+    for seed in sample_seeds(1..=12) {
         the_bucket_fails_while_acks_are_switched(&mut Random::seeded(seed)).run(seed);
     }
 }
 
 #[test]
-fn a_leader_dies_while_the_bucket_gets_what_replicas_had_confirmed() {
+fn leader_crash_during_switch_to_object_acks_loses_no_records() {
     run(a_leader_dies_before_the_bucket_has_the_log);
 }
 
 #[test]
-fn planned_moves_lose_nothing_that_acks_1_acknowledged() {
+fn planned_transfers_lose_no_acks_1_records() {
     run(leaders_move_as_planned);
 }
 
 #[test]
-fn objects_stay_while_nothing_else_holds_their_records_for_good() {
+fn objects_are_kept_while_they_are_the_only_durable_copy() {
     run(old_objects_are_looked_after);
 }
 
-/// Nobody dies, and old objects are looked at twice a second: of one that goes too early nobody would hear.
+/// Garbage collection runs twice per second and no broker fails, so only the WAL checker can notice a premature
+/// deletion.
 pub fn old_objects_are_looked_after(random: &mut Random) -> Steered {
     let load = Load { writers: 2, in_flight: random.index(3) + 1, ..Load::default() };
     by_objects(2).setting("remote.wal.retention.ms", "1000").load(load)
 }
 
-/// `remote.wal.ack` is changed all the time, and brokers are killed.
+/// Brokers are killed while `remote.wal.ack` is toggled continuously.
 pub fn acks_are_switched_while_leaders_change(random: &mut Random) -> Steered {
     let at = random.within(1000..2500);
     by_objects(3)
@@ -123,7 +124,7 @@ pub fn acks_are_switched_while_leaders_change(random: &mut Random) -> Steered {
         .during(at + 500..at + 3000, &Fault::SlowBucket(ms(random.within(20..200))))
 }
 
-/// The same, while the bucket and the controller are away now and then: who confirms is decided at any moment of that.
+/// Brokers are killed and `remote.wal.ack` is toggled during intermittent bucket and controller outages.
 pub fn the_bucket_fails_while_acks_are_switched(random: &mut Random) -> Steered {
     let mut steered = by_objects(2).switched().load(Load { writers: 2, in_flight: 3, ..Load::default() });
     for number in 0..3 {
@@ -137,7 +138,8 @@ pub fn the_bucket_fails_while_acks_are_switched(random: &mut Random) -> Steered 
     steered
 }
 
-/// A follower is away for long; then objects are to confirm, and the leader dies: whoever may lead by then has to find everything.
+/// After a long follower outage, the topic switches to object acks and the leader dies. Any replica that is eligible by
+/// then must be able to recover all records.
 pub fn a_leader_dies_before_the_bucket_has_the_log(random: &mut Random) -> Steered {
     let at = random.within(2000..2500);
     Steered::new(2, Required::One)
@@ -150,26 +152,29 @@ pub fn a_leader_dies_before_the_bucket_has_the_log(random: &mut Random) -> Steer
         .at(at + 4000, Step::Starts(0))
 }
 
-/// Leaders are restarted one after the other, and preferred replicas lead again: streams go on, and none is sealed for a partition that
-/// was given away.
+/// Brokers restart one at a time and leadership returns to the preferred replicas. A planned transfer does not seal the
+/// old leader's stream.
 pub fn leaders_move_as_planned(random: &mut Random) -> Steered {
     moves::restarts_one_after_the_other(random).config("remote.wal.ack", "object")
 }
 
-/// A leader is cut off from the controller and not from the bucket: it puts objects while its successor seals.
+/// A leader loses the controller but not the bucket, so it keeps uploading while its successor seals the stream.
 pub fn a_leader_goes_on_behind_its_seal(random: &mut Random) -> Steered {
     let at = random.within(1000..2000);
     let off = random.index(2);
     by_objects(2)
         .load(Load { writers: 2, leader_writers: 1, in_flight: 3, ..Load::default() })
-        // Some objects stand before earlier ones.
-        .during(at - 500..at + 3000, &Fault::SlowDowns(u32::try_from(random.within(50..400)).expect("below 1000")))
+        // Throttling makes some uploads complete out of order.
+        .during(
+            at - 500..at + 3000,
+            &Fault::SlowDowns(u32::try_from(random.within(50..400)).expect("value fits the target type")),
+        )
         .during(at..at + 3000, &Fault::Cut(Side::Broker(off), Side::Controller))
         .during(at..at + 3000, &Fault::Cut(Side::Broker(off), Side::Broker(1 - off)))
 }
 
-/// Two leaders in a chain: the second one is killed while it reads what the first one left, or soon after. The third replica has heard of
-/// neither, and needs what both have put.
+/// The second leader is killed during or soon after its recovery of the first leader's WAL. The third replica is
+/// disconnected from both, and must recover the objects of both.
 pub fn a_successor_dies_while_it_opens(random: &mut Random) -> Steered {
     let at = random.within(1000..1500);
     by_objects(3)
@@ -191,7 +196,7 @@ pub fn the_bucket_is_away_while_leaders_change(random: &mut Random) -> Steered {
         .during(at + 500..at + 2500, &Fault::Kill(random.index(2)))
 }
 
-/// Several batches of a producer wait for the bucket, and lie in several segments, when every broker is restarted.
+/// All brokers restart while several batches of a producer, spread over several segments, are waiting for upload.
 pub fn everything_restarts_before_the_bucket_answers(random: &mut Random) -> Steered {
     let at = random.within(1000..2000);
     let mut steered = by_objects(2)
@@ -206,8 +211,8 @@ pub fn everything_restarts_before_the_bucket_answers(random: &mut Random) -> Ste
     steered
 }
 
-/// A leader reaches neither the controller nor the bucket; then the bucket alone, long after its successor sealed its stream, in a cluster
-/// that deletes what nobody needs almost at once.
+/// A leader loses the controller and the bucket. It regains only the bucket, long after its successor has sealed its
+/// stream, and with a very short WAL retention.
 pub fn a_leader_reaches_the_bucket_late(random: &mut Random) -> Steered {
     let at = random.within(1000..1500);
     let off = random.index(2);
@@ -224,19 +229,19 @@ fn leaders_die_in_turn(random: &mut Random) -> Steered {
     let mut steered = by_objects(2).load(Load { writers: 3, in_flight: 5, pause: ms(0)..ms(4), ..Load::default() });
     for number in 0..4 {
         let at = 600 + number * 1700 + random.within(0..300);
-        let broker = usize::try_from(number % 2).expect("it is 0 or 1");
+        let broker = usize::try_from(number % 2).expect("value fits the target type");
         steered = steered.during(at..at + 800, &Fault::Kill(broker));
     }
     steered
 }
 
-/// Between two batches of a producer a leadership may begin.
+/// Client latency is high, so a leader epoch can start between two pipelined batches of a producer.
 pub fn leaders_die_under_producers_far_away(random: &mut Random) -> Steered {
     let far = |broker| Step::Happens(Fault::Delay(Side::Broker(broker), Side::Clients, ms(1)..ms(30)));
     leaders_die_in_turn(random).at(0, far(0)).at(0, far(1))
 }
 
-/// At any time some objects stand in the bucket before earlier ones: many are on their way.
+/// Many uploads are in flight and throttled, so they constantly complete out of order.
 pub fn leaders_die_while_earlier_objects_are_late(random: &mut Random) -> Steered {
     leaders_die_in_turn(random)
         .setting("remote.wal.log.manager.combiner.task.interval.ms", "2")
@@ -252,7 +257,8 @@ pub fn answers_of_puts_are_lost(random: &mut Random) -> Steered {
         .during(at + 20..at + 1500, &Fault::Kill(random.index(2)))
 }
 
-/// A leader that cannot reach the bucket goes on with acks=1 and is killed; another one writes from there on; the first comes back.
+/// A leader without bucket access accepts acks=1 records and is killed. Another leader writes different records at
+/// those offsets, and then the first one returns.
 pub fn a_leader_comes_back_with_a_tail(random: &mut Random) -> Steered {
     let at = random.within(1000..1500);
     let first = random.index(2);
@@ -269,15 +275,15 @@ pub fn a_leader_comes_back_with_a_tail(random: &mut Random) -> Steered {
 fn create(cluster: &Cluster, replicas: i16) -> Place {
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 1, replicas, &[("remote.wal.ack", "object")]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let place = ("orders".to_owned(), 0);
     checks::wait_full_isr(cluster, std::slice::from_ref(&place));
     place
 }
 
 #[test]
-fn one_replica_is_enough_and_a_new_disk_gets_everything_back() {
-    for seed in 1..=4 {
+fn single_replica_recovers_all_records_after_disk_loss() {
+    for seed in sample_seeds(1..=4) {
         let mut cluster = Cluster::started(seed, &Shape { brokers: 1, ..Shape::default() });
         let place = create(&cluster, 1);
         let history = History::new();
@@ -295,13 +301,14 @@ fn one_replica_is_enough_and_a_new_disk_gets_everything_back() {
         checks::finish(&mut cluster, &history, &[]);
         let seals =
             cluster.bucket.keys().iter().filter(|key| cluster.bucket.object(key).is_some_and(|o| is_seal(&o))).count();
-        assert!(seals >= 3, "seed {seed}: each stream of a process that died is sealed, there are {seals} seals");
+        assert!(seals >= 3, "seed {seed}: expected a seal for each crashed process, found {seals}");
     }
 }
 
-/// Case remote-wal-1. All that the broker needs lies in a bucket that refuses everything for a minute and a half, and much for another one.
+/// Case remote-wal-1. The broker's only copy is in a bucket that throttles all requests for 90 seconds, and 30% of them
+/// for another minute.
 #[test]
-fn a_broker_without_its_disk_waits_for_an_overloaded_bucket_asks_it_rarely_and_serves_what_it_can() {
+fn recovery_backs_off_from_throttled_bucket_and_serves_other_topics() {
     let mut cluster = Cluster::started(10, &Shape { brokers: 1, ..Shape::default() });
     let place = create(&cluster, 1);
     let history = History::new();
@@ -312,7 +319,7 @@ fn a_broker_without_its_disk_waits_for_an_overloaded_bucket_asks_it_rarely_and_s
         cluster.spawn_awaited(&history, running);
     };
     write(&cluster, &place, "w0", 1000);
-    cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("everything is acknowledged");
+    cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("all records should be acknowledged");
     let acknowledged = || history.with(&place, |partition| partition.acknowledged);
     let written = acknowledged();
     cluster.lose_disk(0);
@@ -325,28 +332,31 @@ fn a_broker_without_its_disk_waits_for_an_overloaded_bucket_asks_it_rarely_and_s
     let before = asked(&cluster);
     cluster.world.run_for(MINUTE);
     let asked = asked(&cluster) - before;
-    assert!((10..300).contains(&asked), "it asked {asked} times in a minute");
+    assert!((10..300).contains(&asked), "the broker sent {asked} requests in a minute");
 
-    // What needs nothing of the bucket.
+    // A new topic does not depend on the bucket.
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("new", 1, 1, &[]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     write(&cluster, &("new".to_owned(), 0), "w1", 100);
-    cluster.world.run_until(ms(20_000), |_| history.running.get() == 0).expect("it serves what it can");
+    cluster.world.run_until(ms(20_000), |_| history.running.get() == 0).expect("the new topic should accept writes");
     write(&cluster, &place, "w2", 100);
     cluster.world.run_for(ms(10_000));
-    assert_eq!(acknowledged(), written, "its log does not begin anew");
+    assert_eq!(acknowledged(), written, "the partition must not accept writes before it has recovered");
     cluster.bucket.change_faults(|faults| faults.slow_downs_per_mille = 300);
     cluster.world.run_for(MINUTE);
     cluster.bucket.change_faults(|faults| faults.slow_downs_per_mille = 0);
-    cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("it goes on once the bucket does");
-    assert!(!cluster.brokers[0].is_dead(), "it is the same process");
+    cluster
+        .world
+        .run_until(MINUTE, |_| history.running.get() == 0)
+        .expect("writes should resume when the bucket recovers");
+    assert!(!cluster.brokers[0].is_dead(), "the broker should not have exited");
     checks::finish(&mut cluster, &history, &[]);
 }
 
-/// Case remote-wal-5. Each put is carried out, and nobody hears of it.
+/// Case remote-wal-5. Every PUT succeeds, but its response is lost.
 #[test]
-fn while_nobody_knows_whether_objects_stand_nothing_is_acknowledged_and_then_each_record_is_in_one() {
+fn ambiguous_puts_block_acks_and_store_each_record_once() {
     let mut cluster = Cluster::started(11, &Shape::default());
     let place = create(&cluster, 2);
     let history = History::new();
@@ -361,23 +371,27 @@ fn while_nobody_knows_whether_objects_stand_nothing_is_acknowledged_and_then_eac
     cluster.world.run_for(ms(5000));
     assert!(before > 100 && acknowledged() == before, "{before} records, and then {}", acknowledged());
     checks::finish(&mut cluster, &history, &[]);
-    assert!(acknowledged() > before, "it goes on");
+    assert!(acknowledged() > before, "acknowledgements should resume");
     let stored: Vec<Range<i64>> = holes::objects(&cluster).into_iter().map(|(offsets, _)| offsets).collect();
     let reading = announced::created_offsets(Kafka::new("reader", &cluster.hosts()));
-    let told = cluster.world.block_on(&cluster.outside, MINUTE, reading).expect("the topic is read");
+    let told = cluster.world.block_on(&cluster.outside, MINUTE, reading).expect("read timed out");
     let of_stream = told.into_iter().filter(|(sequence, _)| *sequence >= GAPLESS);
     let told: Vec<Range<i64>> = of_stream.map(|(_, offsets)| offsets).collect();
     for mut ranges in [stored, told] {
         ranges.sort_by_key(|offsets| offsets.start);
         let apart = ranges.windows(2).find(|pair| pair[0].end != pair[1].start);
-        assert!(ranges.len() > 50 && apart.is_none(), "{} ranges do not join: {apart:?}", ranges.len());
+        assert!(
+            ranges.len() > 50 && apart.is_none(),
+            "expected more than 50 contiguous ranges, found {} with gap {apart:?}",
+            ranges.len()
+        );
     }
 }
 
-/// Rule: R13. The successor has nothing of what was written while it was away, and its own zone's bucket has not either.
+/// R13: The records written while the successor was down are neither on its disk nor in the bucket of its own zone.
 #[test]
-fn a_leader_takes_over_what_lies_in_the_bucket_of_another_zone() {
-    for seed in 1..=4 {
+fn new_leader_recovers_from_bucket_of_another_zone() {
+    for seed in sample_seeds(1..=4) {
         let settings = vec![("remote.wal.storage.url", TWO_BUCKETS.to_owned())];
         let mut cluster = Cluster::started(seed, &Shape { settings, ..Shape::default() });
         let place = create(&cluster, 2);
@@ -395,7 +409,7 @@ fn a_leader_takes_over_what_lies_in_the_bucket_of_another_zone() {
             cluster.start_broker(1 - leader);
             let before = acknowledged();
             let goes_on = cluster.world.run_until(MINUTE, |_| acknowledged() > before + 100);
-            goes_on.unwrap_or_else(|_| panic!("seed {seed}: broker {} does not lead", 1 - leader));
+            goes_on.unwrap_or_else(|_| panic!("seed {seed}: broker {} did not become leader", 1 - leader));
             cluster.start_broker(leader);
         }
         checks::finish(&mut cluster, &history, &[]);
@@ -405,13 +419,13 @@ fn a_leader_takes_over_what_lies_in_the_bucket_of_another_zone() {
         let seals: Vec<usize> = cluster.buckets.iter().map(seals).collect();
         assert!(
             seals.iter().all(|seals| *seals > 0),
-            "seed {seed}: each bucket held a stream that was taken over: {seals:?}"
+            "seed {seed}: each bucket should have a sealed stream: {seals:?}"
         );
     }
 }
 
 #[test]
-fn what_memory_let_go_while_the_bucket_was_away_reaches_it_from_the_disk() {
+fn records_evicted_during_bucket_outage_are_uploaded_from_disk() {
     let settings = vec![
         ("memory.tail.bytes", "16777216".to_owned()),
         ("remote.wal.log.manager.combiner.queue.size", "1048576".to_owned()),
@@ -435,9 +449,9 @@ fn what_memory_let_go_while_the_bucket_was_away_reaches_it_from_the_disk() {
     checks::finish(&mut cluster, &history, &[]);
 }
 
-/// Rule: R26.
+/// Covers R26.
 #[test]
-fn topics_of_both_kinds_share_the_slots_for_puts_and_neither_waits_for_long() {
+fn both_ack_modes_share_upload_slots_without_starvation() {
     for slots in [1_usize, 3] {
         let settings = vec![
             ("remote.wal.log.manager.combiner.thread.pool.size", slots.to_string()),
@@ -449,15 +463,15 @@ fn topics_of_both_kinds_share_the_slots_for_puts_and_neither_waits_for_long() {
             kafka.create_topic("by-replicas", 2, 2, &[("min.insync.replicas", "2")]).await;
             kafka.create_topic("by-objects", 2, 2, &[("remote.wal.ack", "object")]).await;
         };
-        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topics are created");
+        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
         let topics = ["by-replicas", "by-objects"];
         let places = topics.map(|topic| [0, 1].map(|partition| (topic.to_owned(), partition)));
         checks::wait_full_isr(&cluster, &places.concat());
-        // Brokers that start look after labels: these are no objects, and not counted.
+        // Skip the label uploads at broker startup, which do not use a slot.
         cluster.world.run_for(Duration::from_secs(2));
         let at_once = || cluster.hosts().iter().map(|broker| cluster.bucket.puts_at_once(broker)).collect::<Vec<_>>();
         at_once();
-        // More falls due than there are slots for.
+        // Slow the bucket down so that more uploads are ready than there are slots.
         cluster.bucket.change_faults(|faults| faults.slow = ms(20));
         let history = History::new();
         for (number, place) in places.iter().flatten().cycle().take(16).enumerate() {
@@ -468,20 +482,23 @@ fn topics_of_both_kinds_share_the_slots_for_puts_and_neither_waits_for_long() {
         }
         cluster.world.run_for(Duration::from_secs(3));
         let most = at_once();
-        assert!(most.iter().all(|most| *most <= slots), "{slots} slots, and {most:?} puts at once");
+        assert!(most.iter().all(|most| *most <= slots), "{most:?} concurrent PUTs exceed {slots} slots");
         let acknowledged = |place: &Place| history.with(place, |partition| partition.acknowledged);
         let [replicas, objects] = places.map(|places| places.iter().map(acknowledged).sum::<usize>());
-        assert!(replicas > 150 && objects > 150, "{slots} slots: {replicas} by replicas, {objects} by objects");
+        assert!(
+            replicas > 150 && objects > 150,
+            "{slots} slots: {replicas} records with replica acks, {objects} with object acks"
+        );
         checks::finish(&mut cluster, &history, &[]);
     }
 }
 
-/// Objects of gapless streams in the bucket that are no seals and no checkpoints.
+/// Counts the objects of sequenced WAL streams, excluding seals and checkpoints.
 pub fn objects_left(cluster: &Cluster) -> usize {
     objects_below(cluster, "/gapless/")
 }
 
-/// Those of them with this in their names.
+/// Counts the objects whose key contains `dir`, excluding seals and checkpoints.
 pub fn objects_below(cluster: &Cluster, folder: &str) -> usize {
     let in_bucket = |bucket: &SimulatedBucket| {
         let is_object = |key: &&ObjectKey| {
@@ -506,7 +523,7 @@ pub fn retention_empties_the_bucket_and_a_replica_that_was_away_leads_behind_wha
         let kafka = Kafka::new("admin", &cluster.hosts());
         let configs = [("remote.wal.ack", "object"), ("retention.ms", "3000"), ("segment.ms", "1000")];
         let creating = async move { kafka.create_topic("orders", 1, 2, &configs).await };
-        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
         let place = ("orders".to_owned(), 0);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
         let leader = checks::leader_of(&cluster, &place);
@@ -522,31 +539,31 @@ pub fn retention_empties_the_bucket_and_a_replica_that_was_away_leads_behind_wha
         cluster.crash_broker(1 - leader, Crash::Kill);
         write(&cluster, "w1", 2000);
         let wrote = cluster.world.run_until(MINUTE, |_| history.running.get() == 0);
-        wrote.expect("the bucket confirms without the follower");
+        wrote.expect("object acks should not need the follower");
         let most = objects_left(&cluster);
         let left = cluster.world.run_until(MINUTE, |_| objects_left(&cluster) * 10 < most);
         left.unwrap_or_else(|_| panic!("seed {seed}: {} of {most} objects are left", objects_left(&cluster)));
         cluster.crash_broker(leader, Crash::Kill);
         cluster.start_broker(1 - leader);
-        // An offset that was acknowledged is never given to another record: the history would say so.
+        // The history fails the run if an acknowledged offset is reused for another record.
         write(&cluster, "w2", 100);
         let wrote = cluster.world.run_until(MINUTE, |_| history.running.get() == 0);
-        wrote.unwrap_or_else(|_| panic!("seed {seed}: the replica that was away does not lead"));
+        wrote.unwrap_or_else(|_| panic!("seed {seed}: the lagging replica did not become leader"));
         let last = history.with(&place, |partition| partition.committed.keys().next_back().copied());
         assert!(last >= Some(2399), "seed {seed}: the last record is at {last:?}");
     }
 }
 
-/// Rule: R22. Stores that are not the fastest take longer for a head than a leader does for an object.
+/// R22: On a slow object store, reading an object's header takes longer than the interval between uploads.
 #[test]
-fn a_bucket_that_takes_its_time_is_emptied_as_fast_as_it_fills() {
+fn garbage_collection_keeps_up_on_slow_bucket() {
     let settings =
         vec![("remote.wal.retention.ms", "2000".to_owned()), ("log.retention.check.interval.ms", "500".to_owned())];
     let cluster = Cluster::started(9, &Shape { brokers: 1, settings, ..Shape::default() });
     let kafka = Kafka::new("admin", &cluster.hosts());
     let configs = [("remote.wal.ack", "object"), ("retention.ms", "3000"), ("segment.ms", "1000")];
     let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let place = ("orders".to_owned(), 0);
     cluster.bucket.change_faults(|faults| faults.slow = ms(50));
     let history = History::new();
@@ -559,16 +576,19 @@ fn a_bucket_that_takes_its_time_is_emptied_as_fast_as_it_fills() {
     cluster.world.run_for(Duration::from_secs(40));
     let (written, left) = (cluster.metric("sakia_wal_objects_total", ""), objects_left(&cluster));
     assert!(written > 1200, "{written} objects in 40 seconds");
-    assert!(u64::try_from(left).expect("a few") * 3 < written, "{left} of {written} objects are left");
+    assert!(
+        u64::try_from(left).expect("value fits the target type") * 3 < written,
+        "{left} of {written} objects are left"
+    );
 }
 
 #[test]
-fn one_replica_in_sync_is_enough_from_the_switch_on_and_too_few_after_the_switch_back() {
-    for seed in 1..=3 {
+fn min_isr_applies_only_with_replica_acks() {
+    for seed in sample_seeds(1..=3) {
         let mut cluster = Cluster::started(seed, &Shape::default());
         let kafka = Kafka::new("admin", &cluster.hosts());
         let creating = async move { kafka.create_topic("orders", 1, 2, &[("min.insync.replicas", "2")]).await };
-        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
         let place = ("orders".to_owned(), 0);
         let history = History::new();
         let writing = Writing::steady(&place, "w0", Promise::All);
@@ -578,7 +598,7 @@ fn one_replica_in_sync_is_enough_from_the_switch_on_and_too_few_after_the_switch
         let switch = |cluster: &Cluster, to: &'static str| {
             let kafka = Kafka::new("admin", &cluster.hosts());
             let altering = async move { kafka.alter_topic("orders", "remote.wal.ack", to).await };
-            cluster.world.block_on(&cluster.outside, MINUTE, altering).expect("a setting is changed");
+            cluster.world.block_on(&cluster.outside, MINUTE, altering).expect("config change timed out");
         };
         let acknowledged = || history.with(&place, |partition| partition.acknowledged);
         for (to, goes_on) in [("object", true), ("replica", false), ("object", true)] {
@@ -588,7 +608,7 @@ fn one_replica_in_sync_is_enough_from_the_switch_on_and_too_few_after_the_switch
             cluster.world.run_for(Duration::from_secs(3));
             let follower = 1 - checks::leader_of(&cluster, &place);
             cluster.crash_broker(follower, Crash::Kill);
-            // Until the ISR is one replica.
+            // Wait until the ISR has shrunk to the leader.
             cluster.world.run_for(Duration::from_secs(8));
             let before = acknowledged();
             cluster.world.run_for(Duration::from_secs(2));
@@ -600,8 +620,8 @@ fn one_replica_in_sync_is_enough_from_the_switch_on_and_too_few_after_the_switch
 }
 
 #[test]
-fn another_broker_takes_over_from_one_that_does_not_come_back() {
-    for seed in 1..=3 {
+fn partition_is_reassigned_when_its_only_replica_stays_down() {
+    for seed in sample_seeds(1..=3) {
         let settings = vec![("remote.wal.object.move.after.ms", "5000".to_owned())];
         let mut cluster = Cluster::started(seed, &Shape { settings, ..Shape::default() });
         let place = create(&cluster, 1);
@@ -618,32 +638,36 @@ fn another_broker_takes_over_from_one_that_does_not_come_back() {
         cluster.crash_broker(gone, Crash::PowerLoss);
         write(&cluster, "w1", 100);
         let wrote = cluster.world.run_until(MINUTE, |_| history.running.get() == 0);
-        wrote.unwrap_or_else(|_| panic!("seed {seed}: nobody else leads"));
+        wrote.unwrap_or_else(|_| panic!("seed {seed}: no other broker became leader"));
         assert_eq!(checks::leader_of(&cluster, &place), 1 - gone, "seed {seed}");
         checks::finish(&mut cluster, &history, &[]);
     }
 }
 
 #[test]
-fn records_that_are_deleted_leave_the_bucket() {
+fn delete_records_removes_wal_objects() {
     let mut cluster = Cluster::started(5, &Shape::default());
     let place = create(&cluster, 2);
     let history = History::new();
     let writing = Writing { records_max: 1000, ..Writing::steady(&place, "w0", Promise::All) };
     let writer = producer::run(Kafka::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
     cluster.spawn_awaited(&history, writer);
-    cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("everything is acknowledged");
+    cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("all records should be acknowledged");
     cluster.world.run_for(MINUTE);
     let written = objects_left(&cluster);
-    assert!(written > 100, "{written} objects, none is garbage while its records may be read");
+    assert!(written > 100, "objects with readable records must be kept, but only {written} exist");
     let (kafka, deleted) = (Kafka::new("deleting", &cluster.hosts()), place.clone());
     let deleting = async move { kafka.delete_records(&deleted, 500).await };
-    let row = cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("in time").expect("it is answered");
+    let row = cluster
+        .world
+        .block_on(&cluster.outside, MINUTE, deleting)
+        .expect("request should complete")
+        .expect("request should complete");
     assert_eq!((row.error_code, row.low_watermark), (0, 500));
     history.with(&place, |partition| partition.start = 500);
     let left = cluster.world.run_until(MINUTE, |_| objects_left(&cluster) * 3 < written * 2);
     left.unwrap_or_else(|_| panic!("{} of {written} objects are left", objects_left(&cluster)));
     cluster.world.run_for(MINUTE);
-    assert!(objects_left(&cluster) * 3 > written, "what is above the new start stays");
+    assert!(objects_left(&cluster) * 3 > written, "objects above the new log start offset must be kept");
     checks::finish(&mut cluster, &history, &[]);
 }

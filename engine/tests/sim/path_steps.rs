@@ -1,7 +1,8 @@
-//! Steps that a batch takes on its way through the bucket, so that something may go wrong at each: ARCHITECTURE.md numbers them.
+//! The steps of a batch on the remote WAL write path (docs/design/write-path.md), so that a test can inject a fault at
+//! each.
 //!
-//! What brokers, the bucket and clients count is compared after every step of the simulator, so the next thing that happens meets the moment
-//! itself: requests under way, answers that nobody has read yet.
+//! The metrics of brokers, object store and clients are compared after every simulator step. The fault therefore hits
+//! the exact moment, with requests still in flight and responses not yet read.
 
 use std::time::Duration;
 
@@ -13,32 +14,32 @@ use crate::cluster::Node;
 use crate::history::Place;
 use crate::scenario::Run;
 
-/// With load and nothing wrong each step is taken many times in it.
+/// Under load and without faults, every step occurs many times within this timeout.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A step, by what has just been done.
+/// A step of the write path, named after what has just happened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PathStep {
-    /// A leader has a batch in its memory, and begins to write and to lend it.
+    /// The leader has the batch in memory, and starts to write it and to enqueue it for upload.
     Produced,
-    /// It has sent an object to the bucket.
+    /// The leader has sent the PUT request.
     PutSent,
-    /// The object stands, and the answer is on its way.
+    /// The object is stored, and the PUT response is in flight.
     PutAnswered,
-    /// The leader has the answer, and its shards are told.
+    /// The leader has received the PUT response and notified its shards.
     Published,
-    /// A follower is told where the records lie.
+    /// The leader has sent the object reference to a follower.
     ReferenceGiven,
-    /// It has asked the bucket for them.
+    /// The follower has sent the GET request.
     GetSent,
-    /// It has them in its log.
+    /// The follower has appended the records to its log.
     Appended,
-    /// The leader knows that whoever confirms has them, and a client knows it, too.
+    /// The records are committed, and a client has observed that.
     FetchedBack,
 }
 
 impl PathStep {
-    /// In their order.
+    /// All steps, in order.
     pub const ALL: [Self; 8] = [
         Self::Produced,
         Self::PutSent,
@@ -50,19 +51,19 @@ impl PathStep {
         Self::FetchedBack,
     ];
 
-    /// Lets time pass until a batch takes this step on its way from this one of two brokers to the other.
+    /// Runs the simulation until a batch from broker `leader` reaches this step. The cluster must have two brokers.
     pub fn wait_for(self, run: &Run, leader: usize) {
         let led = run.places.iter().find(|place| checks::leader_of(&run.cluster, place) == leader);
         let taken = self.count(run, leader, led.expect("each broker leads a partition"));
         let before = taken();
         let met = run.cluster.world.run_until(PATIENCE, |_| taken() > before);
-        met.unwrap_or_else(|stalled| panic!("no batch takes the step {self:?}: {stalled}"));
+        met.unwrap_or_else(|stalled| panic!("no batch reached step {self:?}: {stalled}"));
     }
 
-    /// Something that grows whenever it is taken.
+    /// Returns a counter that increases whenever a batch reaches this step.
     fn count(self, run: &Run, leader: usize, place: &Place) -> impl Fn() -> u64 {
         let [leader, follower] = [leader, 1 - leader].map(|number| &run.cluster.brokers[number]);
-        // One name is one counter: these are those of the processes.
+        // Metrics are registered by name, so these handles refer to the running brokers' counters.
         let [leads, follows] = [leader, follower].map(|node| BrokerMetrics::new(&node.registry));
         let [led, followed] = [&leads, &follows].map(|metrics| metrics.replicas.of_topic(&place.0));
         let asked = move |node: &Node, verb| run.cluster.bucket.requests(&node.machine.name(), verb);

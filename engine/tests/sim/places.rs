@@ -1,10 +1,12 @@
-//! Scenarios that steer towards the places where a mistake in the rules of replication would lose, double or reorder records.
+//! Scenarios that target situations in which a bug in the replication protocol would lose, duplicate or reorder
+//! records.
 //!
-//! Each takes small things from its seed. Without a mistake all of them pass; `planted` makes the mistakes, one at a time.
+//! The seed only varies details such as timing. All scenarios must pass here, and `planted` runs them with one mutation
+//! at a time.
 
 use std::time::Duration;
 
-use sakia_io::sim::Random;
+use sakia_io::sim::{Random, sample_seeds};
 
 use crate::scenario::{Fault, Side, Step};
 use crate::steered::{Load, Required, Steered};
@@ -26,8 +28,8 @@ const PLACES: [Place; 11] = [
 ];
 
 #[test]
-fn no_steered_run_loses_doubles_or_reorders_a_record() {
-    for seed in 1..=4 {
+fn targeted_scenarios_never_lose_duplicate_or_reorder_records() {
+    for seed in sample_seeds(1..=4) {
         for place in PLACES {
             place(&mut Random::seeded(seed)).run(seed);
         }
@@ -38,7 +40,7 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// One disk after the other takes long: what is in memory there is not on it.
+/// Each disk is slow in turn, so the in-memory log runs ahead of the written log.
 pub fn slow_disks(random: &mut Random) -> Steered {
     let slow = ms(random.within(20..100));
     Steered::new(2, Required::Two)
@@ -47,17 +49,17 @@ pub fn slow_disks(random: &mut Random) -> Steered {
         .during(3500..5500, &Fault::SlowDisk(1, slow))
 }
 
-/// A leader's disk takes long, so that its follower stores first what came through the bucket; then everything dies.
+/// The leader's disk is slow, so its follower writes records from the remote WAL first. Then all processes are killed.
 pub fn everything_killed_while_a_follower_is_ahead(random: &mut Random) -> Steered {
     let at = random.within(1500..2500);
-    // The controller fences in the order of ids, so the last one is the one that leads again.
+    // The controller fences brokers in ID order, so the one with the highest ID becomes leader again.
     Steered::new(2, Required::One)
         .load(Load { writers: 2, ..Load::default() })
         .during(1000..at + 100, &Fault::SlowDisk(1, ms(80)))
         .during(at..at + 200, &Fault::KillEverything)
 }
 
-/// One broker loses its power, the other is killed, and the first one comes back alone.
+/// One broker loses power, the other is killed, and the first returns alone.
 pub fn power_lost_and_the_other_killed(random: &mut Random) -> Steered {
     let loses = random.index(2);
     let at = random.within(1500..2500);
@@ -68,7 +70,7 @@ pub fn power_lost_and_the_other_killed(random: &mut Random) -> Steered {
         .at(at + 4500, Step::Starts(1 - loses))
 }
 
-/// Followers cannot be reached for longer than a producer waits, but stay in the ISR.
+/// Followers are unreachable for longer than the produce timeout but stay in the ISR, so producers retry.
 pub fn unanswered_until_sent_again(random: &mut Random) -> Steered {
     let at = random.within(1000..2000);
     Steered::new(2, Required::Two)
@@ -76,17 +78,19 @@ pub fn unanswered_until_sent_again(random: &mut Random) -> Steered {
         .during(at..at + 5000, &Fault::Cut(Side::Broker(0), Side::Broker(1)))
 }
 
-/// Chunks fill while their bytes wait for the bucket.
+/// Memory chunks fill up while their bytes are still waiting for upload.
 pub fn much_is_lent_to_a_slow_bucket(random: &mut Random) -> Steered {
     let load = Load { writers: 3, value_bytes: 3000..9000, pause: ms(1)..ms(4), in_flight: 3, ..Load::default() };
     Steered::new(2, Required::One).load(load).during(1000..6000, &Fault::SlowBucket(ms(random.within(50..250))))
 }
 
-/// A leader is cut off from the controller and from the replica that is elected next; what it sends to the third one comes long after
-/// that has truncated to the log of the next leader, and while it still lags behind it: each answer brings it little. The next leader does
-/// not wait for it, and holds more by then than the first one had sent, so a replica with old records does not seem to be ahead.
+/// A leader is disconnected from the controller and from its successor. Its fetch responses reach the third replica
+/// long after that replica has truncated to the new leader's log, and while it still lags because of small fetches.
+///
+/// The new leader does not wait for that replica, and its log is already longer than the stale responses. A replica
+/// that appends them therefore does not appear to be ahead.
 pub fn late_answers_of_a_deposed_leader(random: &mut Random) -> Steered {
-    // The late writer asks the second broker, which hears of the new leader.
+    // The late producer bootstraps from the second broker, which knows the new leader.
     let (next, late, deposed) = (0, 1, 2);
     let (from, to) = (Side::Broker(deposed), Side::Broker(late));
     let (slow, lag) = (random.within(2300..2900), random.within(120..160));
@@ -101,11 +105,12 @@ pub fn late_answers_of_a_deposed_leader(random: &mut Random) -> Steered {
         .during(1700..5000, &Fault::Delay(from, to, ms(slow)..ms(slow + 100)))
 }
 
-/// A leader is cut off with producers that wait for it, another one takes over and goes on, the first one comes back in time.
+/// A leader is isolated with produce requests pending, and another broker takes over. The old leader returns as a
+/// follower before the requests time out.
 pub fn a_leader_comes_back_and_follows(random: &mut Random) -> Steered {
     let at = random.within(1000..1500);
     let back = at + random.within(1500..1900);
-    // The first broker is asked first, so the late writer hears of the new leader.
+    // The late producer bootstraps from the first broker, so it finds the new leader.
     let off = Side::Broker(1);
     Steered::new(2, Required::One)
         .load(Load { late_writer: Some(ms(at + 1300)), in_flight: 3, ..Load::default() })
@@ -113,9 +118,11 @@ pub fn a_leader_comes_back_and_follows(random: &mut Random) -> Steered {
         .during(at..back, &Fault::Cut(off, Side::Controller))
 }
 
-/// A leader is cut off and goes on uploading, another one takes over, the first one comes back, follows and leads again; then a third
-/// replica, away since before the parting, asks it for everything behind that. The way between these two is long, and high watermarks are
-/// saved often: what that replica should not have stands on its disk until its leader finds it there, and disks are looked at meanwhile.
+/// An isolated leader keeps uploading while another broker takes over. It then returns, truncates, and becomes leader
+/// again. A third replica, down since before the logs diverged, fetches from it.
+///
+/// Their link is slow and high watermarks are checkpointed often. Any wrong records therefore stay on that replica's
+/// disk long enough for the prefix checker to see them.
 pub fn a_follower_comes_back_after_two_failovers(random: &mut Random) -> Steered {
     let at = random.within(1200..1600);
     let back = at + random.within(2000..2400);
@@ -133,7 +140,8 @@ pub fn a_follower_comes_back_after_two_failovers(random: &mut Random) -> Steered
         .at(7700, Step::Starts(second))
 }
 
-/// The way between a leader and the controller is long: a member joins, and the leader dies before it knows.
+/// The link between a leader and the controller is slow. A replica is added to the ISR, and the leader dies before it
+/// learns of that.
 pub fn a_leader_dies_before_it_hears_of_a_joiner(random: &mut Random) -> Steered {
     let leads = random.index(2);
     let joins = 1 - leads;
@@ -147,8 +155,8 @@ pub fn a_leader_dies_before_it_hears_of_a_joiner(random: &mut Random) -> Steered
         .at(7500, Step::Starts(leads))
 }
 
-/// A replica loses its power and comes back; its leader knows of that from the controller alone, and is killed later on. A read replica
-/// asks the leader meanwhile: with each fetch it looks who may join the ISR.
+/// A replica loses power and returns, but cannot reach its leader, which learns of the restart only from the controller
+/// and is later killed. Meanwhile each fetch from a read replica makes the leader consider expanding the ISR.
 pub fn a_replica_comes_back_with_less_and_its_leader_does_not_hear_it(random: &mut Random) -> Steered {
     let loses = random.index(2);
     let leads = 1 - loses;
@@ -163,8 +171,9 @@ pub fn a_replica_comes_back_with_less_and_its_leader_does_not_hear_it(random: &m
         .at(at + 5000, Step::Starts(leads))
 }
 
-/// A leader of many partitions dies with records that only it has, and is back at once. The other replica hears late that it leads these
-/// by now: it refuses them for a while, and goes on with those that it has led before. Producers send anew what was not answered.
+/// The leader of many partitions dies with unreplicated records and restarts immediately. The other broker learns late
+/// that it now leads them, so it rejects their fetches for a while but keeps serving its own partitions. Producers
+/// retry the unacknowledged batches.
 pub fn a_leader_restarts_while_another_takes_over_slowly(random: &mut Random) -> Steered {
     let (dies, far) = (random.within(1500..2500), random.within(200..250));
     Steered::new(2, Required::One)

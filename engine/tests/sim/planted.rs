@@ -1,11 +1,18 @@
-//! Known mistakes, switched on one at a time: each must be found, by the invariant that it breaks, within a few seeds, and the
-//! run that finds it must pass without it. A mistake that passes shows what the scenarios or the checks lack.
-//! An assertion of the product is no invariant: where one, or a second guard, stands before the break, the mistake leaves it out
-//! as well (`sakia_protocol::planted` says which).
+//! Mutation tests for the simulator. Each test enables one known bug in the production code, and requires that a
+//! checker detects it within a few seeds and that the same run passes without it. An undetected mutation reveals a gap
+//! in the scenarios or the checkers.
 //!
-//! Odd seeds run a scenario that steers towards the place of the mistake, even ones what `seeds` runs.
-//! Runs with the feature `planted` only: `cargo test --release --workspace --features sakia-engine/planted --test sim planted`. With
-//! `-- --nocapture` it ends with a table of how many seeds each mistake took.
+//! A production assertion does not count as detection. If an assertion or a second guard would stop the bug, the
+//! mutation disables that too (see `sakia_protocol::planted`).
+//!
+//! Odd seeds run a scenario that targets the mutated code, and even seeds run a random scenario. The tests need the
+//! `planted` feature:
+//!
+//! ```text
+//! cargo test --release --workspace --features sakia-engine/planted --test sim planted
+//! ```
+//!
+//! Add `-- --nocapture` to print how many seeds each mutation needed.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -26,26 +33,26 @@ use crate::scenario;
 use crate::steered::Steered;
 
 thread_local! {
-    /// What this thread panics of is expected, and read instead of shown.
+    /// Set while a panic on this thread is expected, so that its message is not printed.
     static IS_QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A mistake and what must come of it.
+/// A mutation and the way it must be detected.
 struct Case {
     bug: Planted,
-    /// Parts of the messages of the invariants that it may break.
+    /// Fragments of the checker messages that count as detection.
     breaks: &'static [&'static str],
-    /// Runs that meet it.
+    /// The runs that exercise the mutated code.
     place: Place,
-    /// It must be found in so many seeds.
+    /// The mutation must be detected within this many seeds.
     seeds: u64,
 }
 
-/// Where a mistake shows.
+/// How a mutation is exercised.
 enum Place {
-    /// In a scenario with small things drawn, or by chance in what `seeds` runs.
+    /// A targeted scenario, alternating with random scenarios.
     Steered(fn(&mut Random) -> Steered),
-    /// In another test, which does not know of it.
+    /// An ordinary test that is unaware of the mutation.
     Test(fn()),
 }
 
@@ -62,7 +69,7 @@ impl Case {
         }
     }
 
-    /// What the run of a seed fails with, if it does.
+    /// Runs `seed` with the mutation enabled. Returns the panic message if the run fails.
     fn failure(&self, seed: u64) -> Option<String> {
         IS_QUIET.set(true);
         let ended = catch_unwind(AssertUnwindSafe(|| {
@@ -72,44 +79,45 @@ impl Case {
         IS_QUIET.set(false);
         let panic = ended.err()?;
         let text = panic.downcast_ref::<String>().cloned();
-        text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).or(Some("no text".to_owned()))
+        text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
+            .or(Some("panic without a message".to_owned()))
     }
 
-    /// Runs seeds until one fails.
-    #[expect(clippy::print_stderr, reason = "which seed finds a mistake is worth knowing, and shown on demand")]
+    /// Runs seeds until one fails, and asserts that it fails for an expected reason.
+    #[expect(clippy::print_stderr, reason = "reports which seed detected the mutation")]
     fn is_found(&self) {
         be_quiet_when_asked();
         let found = (1..=self.seeds).find_map(|seed| Some((seed, self.failure(seed)?)));
         note(self.bug, found.as_ref().map(|(seed, _)| *seed));
-        let Some((seed, why)) = found else { panic!("{:?} passes {} seeds", self.bug, self.seeds) };
-        eprintln!("{:?} is found by seed {seed}: {why}", self.bug);
+        let Some((seed, why)) = found else { panic!("{:?} was not detected in {} seeds", self.bug, self.seeds) };
+        eprintln!("{:?} was detected by seed {seed}: {why}", self.bug);
         assert!(
             self.breaks.iter().any(|text| why.contains(text)),
-            "seed {seed} finds {:?} by something else than what it breaks: {why}",
+            "seed {seed} failed under {:?} for an unexpected reason: {why}",
             self.bug
         );
-        // The same run without the mistake fails by nothing. Those before it passed even with it; that each scenario passes under other
-        // seeds too is a test of its own, where the scenario stands.
+        // The same seed must pass without the mutation. Earlier seeds passed even with it, and each scenario has its
+        // own test for other seeds.
         self.run(seed);
     }
 }
 
-/// Keeps how many seeds a mistake took, and tells it of all of them together once each was looked for.
-#[expect(clippy::print_stderr, reason = "a table of what the simulator is worth, shown on demand")]
+/// Records how many seeds a mutation needed, and prints a table after the last mutation.
+#[expect(clippy::print_stderr, reason = "prints the summary table")]
 fn note(bug: Planted, seeds: Option<u64>) {
     static TAKEN: Mutex<BTreeMap<String, Option<u64>>> = Mutex::new(BTreeMap::new());
-    let mut taken = TAKEN.lock().expect("nobody panics with it");
+    let mut taken = TAKEN.lock().expect("lock is not poisoned");
     taken.insert(format!("{bug:?}"), seeds);
-    if taken.len() == MISTAKES {
+    if taken.len() == MUTATION_COUNT {
         let row = |(bug, seeds): (&String, &Option<u64>)| {
-            let seeds = seeds.map_or_else(|| "not found".to_owned(), |seeds| seeds.to_string());
+            let seeds = seeds.map_or_else(|| "undetected".to_owned(), |seeds| seeds.to_string());
             format!("{bug:<24} {seeds}\n")
         };
-        eprint!("{:<24} seeds\n{}", "mistake", taken.iter().map(row).collect::<String>());
+        eprint!("{:<24} seeds\n{}", "mutation", taken.iter().map(row).collect::<String>());
     }
 }
 
-/// Failures that are looked for are not told like those that are not.
+/// Installs a panic hook that suppresses the output of expected panics.
 fn be_quiet_when_asked() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -122,24 +130,24 @@ fn be_quiet_when_asked() {
     });
 }
 
-const STANDS_ON: &str = "is acknowledged at";
-const GONE: &str = "an acknowledged batch is gone";
+const STANDS_ON: &str = "is stored on only";
+const GONE: &str = "an acknowledged batch was lost";
 const DIFFERS: &str = "differs on brokers";
 const ENDS_BELOW: &str = "below its high watermark";
-const HOLE: &str = "has a hole";
+const HOLE: &str = "has an offset gap";
 const TWO_VALUES: &str = "has two committed values";
 const COMMITTED_AS: &str = "was committed as";
-const WAS_ACKNOWLEDGED: &str = "was acknowledged and is gone";
-const BAD_OBJECT: &str = "fails its check";
-const NOT_HELD: &str = "the bucket does not hold";
-/// A leader that finds less in the bucket than must be there does not begin.
-const NEVER_LED: &str = "producers do not end";
+const WAS_ACKNOWLEDGED: &str = "was acknowledged but is missing";
+const BAD_OBJECT: &str = "is not a valid WAL object";
+const NOT_HELD: &str = "missing from the remote WAL";
+/// A new leader accepts no writes if required WAL objects are missing, so the producers never finish.
+const NEVER_LED: &str = "producers did not finish";
 
-/// A test for each mistake, with the runs that meet it.
-macro_rules! each_is_found {
+/// Generates one test per mutation.
+macro_rules! mutation_tests {
     ($($name:ident: $bug:ident within $seeds:literal seeds of $place:ident($runs:path), breaks $breaks:expr;)*) => {
-        /// How many there are.
-        const MISTAKES: usize = [$(Planted::$bug),*].len();
+        /// Number of mutation tests.
+        const MUTATION_COUNT: usize = [$(Planted::$bug),*].len();
 
         $(#[test]
         fn $name() {
@@ -149,124 +157,124 @@ macro_rules! each_is_found {
     };
 }
 
-each_is_found! {
-    a_memory_end_that_a_follower_reports_is_found:
+mutation_tests! {
+    detects_follower_reporting_unwritten_records:
         MemoryEndReported within 60 seeds of Steered(places::slow_disks),
         breaks [STANDS_ON, GONE, TWO_VALUES, COMMITTED_AS];
 
-    a_memory_end_that_a_leader_counts_is_found:
+    detects_leader_counting_unwritten_records:
         MemoryEndCounted within 60 seeds of Steered(places::slow_disks),
         breaks [STANDS_ON, GONE, TWO_VALUES, COMMITTED_AS, ENDS_BELOW];
 
-    an_answer_that_does_not_wait_for_the_disk_is_found:
+    detects_ack_before_write:
         AnsweredUnstored within 60 seeds of Steered(moves::restarts_one_after_the_other),
         breaks [STANDS_ON];
 
-    a_leader_epoch_that_is_used_again_is_found:
+    detects_reused_leader_epoch:
         EpochReused within 120 seeds of Steered(places::everything_killed_while_a_follower_is_ahead),
         breaks [NEVER_LED, DIFFERS, TWO_VALUES, COMMITTED_AS, GONE, WAS_ACKNOWLEDGED];
 
-    an_unclean_return_that_is_taken_for_clean_is_found:
+    detects_ignored_unclean_shutdown:
         UncleanReturnKept within 60 seeds of Steered(places::power_lost_and_the_other_killed),
         breaks [GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range"];
 
-    a_duplicate_that_is_answered_early_is_found:
+    detects_duplicate_acked_before_commit:
         DuplicateAnsweredEarly within 60 seeds of Steered(places::unanswered_until_sent_again),
         breaks [STANDS_ON, GONE, TWO_VALUES, COMMITTED_AS, NOT_HELD];
 
-    a_window_that_a_restart_forgets_is_found:
+    detects_producer_state_lost_on_restart:
         WindowForgotten within 60 seeds of Steered(objects::everything_restarts_before_the_bucket_answers),
         breaks [GONE];
 
-    a_batch_that_overtakes_a_refused_one_is_found:
+    detects_batch_overtaking_rejected_batch:
         RefusedOvertaken within 120 seeds of Steered(objects::leaders_die_under_producers_far_away),
         breaks ["is out of order"];
 
-    memory_that_is_used_again_while_it_is_lent_is_found:
+    detects_reuse_of_leased_chunk:
         ChunkReused within 60 seeds of Steered(places::much_is_lent_to_a_slow_bucket),
-        breaks [BAD_OBJECT, "that fail their check", "has no batch where one must be", NOT_HELD];
+        breaks [BAD_OBJECT, "received corrupt batches", "has no batch where one must be", NOT_HELD];
 
-    a_slice_that_goes_on_over_the_end_of_its_epoch_is_found:
+    detects_slice_spanning_leader_epochs:
         SliceOverEpochEnd within 60 seeds of Steered(objects::a_leader_dies_before_the_bucket_has_the_log),
         breaks [BAD_OBJECT, NEVER_LED, NOT_HELD];
 
-    a_result_of_an_earlier_leadership_that_is_applied_is_found:
+    detects_append_of_stale_fetch_response:
         OldResultApplied within 60 seeds of Steered(places::late_answers_of_a_deposed_leader),
         breaks [DIFFERS, TWO_VALUES, COMMITTED_AS, HOLE, ENDS_BELOW];
 
-    a_slice_behind_a_tail_that_the_leader_lacks_is_found:
+    detects_skipped_divergence_check:
         TailUnchecked within 60 seeds of Steered(places::a_leader_restarts_while_another_takes_over_slowly),
         breaks [DIFFERS, TWO_VALUES, COMMITTED_AS];
 
-    a_waiter_that_outlives_its_leadership_is_found:
+    detects_waiter_completed_in_later_epoch:
         OldWaiterAnswered within 60 seeds of Steered(places::a_leader_comes_back_and_follows),
         breaks [TWO_VALUES, COMMITTED_AS, STANDS_ON, GONE, NOT_HELD];
 
-    an_index_that_is_not_cut_is_found:
+    detects_untruncated_wal_index:
         IndexNotCut within 60 seeds of Steered(places::a_follower_comes_back_after_two_failovers),
         breaks [DIFFERS, TWO_VALUES, COMMITTED_AS, ENDS_BELOW];
 
-    a_joiner_that_is_not_waited_for_is_found:
+    detects_ignored_pending_isr_member:
         PendingMemberIgnored within 120 seeds of Steered(places::a_leader_dies_before_it_hears_of_a_joiner),
         breaks [GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range"];
 
-    a_follower_that_is_taken_for_what_it_was_before_its_restart_is_found:
+    detects_trusted_stale_broker_epoch:
         OldRegistrationBelieved within 60 seeds of Steered(places::a_replica_comes_back_with_less_and_its_leader_does_not_hear_it),
         breaks [GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range"];
 
-    an_object_that_is_put_again_with_other_bytes_is_found:
+    detects_truncated_put_retry:
         RetryDiffers within 60 seeds of Steered(objects::leaders_die_while_earlier_objects_are_late),
         breaks [BAD_OBJECT, NEVER_LED, NOT_HELD];
 
-    a_partition_that_is_given_away_early_is_found:
+    detects_early_leadership_transfer:
         HandedOverEarly within 60 seeds of Steered(moves::restarts_one_after_the_other),
         breaks [GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, NOT_HELD];
 
-    an_object_that_acknowledges_before_an_earlier_one_stands_is_found:
+    detects_object_acked_out_of_order:
         ObjectOvertakes within 120 seeds of Steered(objects::leaders_die_while_earlier_objects_are_late),
         breaks [NOT_HELD];
 
-    a_stream_that_is_sealed_above_its_highest_object_is_found:
+    detects_seal_above_gap:
         SealedAtTheTop within 60 seeds of Steered(objects::a_leader_goes_on_behind_its_seal),
         breaks [DIFFERS, NEVER_LED, GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range", NOT_HELD];
 
-    a_seal_in_a_place_that_was_collected_is_found:
+    detects_seal_at_deleted_object:
         SealedWhereCollected within 1 seeds of Test(objects::retention_empties_the_bucket_and_a_replica_that_was_away_leads_behind_what_is_gone),
-        breaks [TWO_VALUES, "the last record is at", "does not lead"];
+        breaks [TWO_VALUES, "the last record is at", "did not become leader"];
 
-    a_seal_that_is_deleted_early_is_found:
+    detects_early_seal_deletion:
         SealDeleted within 120 seeds of Steered(objects::a_leader_reaches_the_bucket_late),
         breaks [GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range"];
 
-    a_tail_that_another_leader_did_not_build_on_is_found:
+    detects_retained_divergent_tail:
         ForeignTailKept within 60 seeds of Steered(objects::a_leader_comes_back_with_a_tail),
         breaks [DIFFERS, GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, NOT_HELD];
 
-    a_leader_that_reads_only_the_run_before_its_own_is_found:
+    detects_skipped_earlier_wal_epochs:
         EarlierRunsForgotten within 60 seeds of Steered(objects::a_successor_dies_while_it_opens),
         breaks [NEVER_LED];
 
-    a_switch_to_objects_that_hold_only_the_newest_records_is_found:
+    detects_ack_switch_before_upload:
         SwitchedUncovered within 60 seeds of Steered(objects::a_leader_dies_before_the_bucket_has_the_log),
         breaks [ENDS_BELOW, DIFFERS, GONE, TWO_VALUES, COMMITTED_AS, WAS_ACKNOWLEDGED, "is out of range", NOT_HELD];
 
-    a_replica_that_serves_what_is_not_committed_is_found:
+    detects_replica_serving_uncommitted_records:
         ServedUntold within 60 seeds of Steered(read_replicas::trouble),
         breaks [TWO_VALUES, COMMITTED_AS, "at or above the high watermark"];
 
-    a_reader_of_the_bucket_that_goes_on_above_the_high_watermark_is_found:
+    detects_direct_read_above_high_watermark:
         UncommittedPassedOn within 1 seeds of Test(direct::who_reads_the_bucket_sees_nothing_that_is_not_committed),
         breaks ["at or above the high watermark"];
 
-    an_object_that_is_deleted_while_it_is_needed_is_found:
+    detects_deletion_of_needed_objects:
         NeededDeleted within 1 seeds of Steered(objects::old_objects_are_looked_after),
         breaks [NOT_HELD];
 
-    objects_that_go_because_an_old_image_lacks_their_topic_are_found:
+    detects_wal_deletion_on_stale_image:
         UnknownTopicFreed within 1 seeds of Test(dead_streams::a_cleaner_with_an_old_image_leaves_the_objects_of_a_new_topic),
         breaks [NOT_HELD];
 
-    an_old_image_that_is_believed_is_found:
+    detects_directory_deletion_on_stale_image:
         OldImageBelieved within 1 seeds of Test(recovery::a_controller_restored_from_an_old_copy_costs_no_folder),
-        breaks ["the image knows less than the folder"];
+        breaks ["a stale metadata image must not remove directories"];
 }

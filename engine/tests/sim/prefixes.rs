@@ -1,20 +1,25 @@
-//! Compares what replicas hold below their high watermarks with one history, while everything runs.
+//! Checks during a run that all replicas agree below their high watermarks.
 //!
-//! Invariant (DESIGN 13.2): every replica's log is, up to its high watermark, a prefix of one history per partition, by offset, epoch
-//! and bytes. The history is the batches in the order in which they were first seen below somebody's high watermark; what a
-//! client was told is held against them, too (`History::commit`).
+//! Invariant: up to its high watermark, every replica's log is a prefix of one history per partition, with the same
+//! offsets, epochs and bytes. That history consists of the batches first seen below any replica's high watermark. It is
+//! also compared with what clients observed (`History::commit`).
 //!
-//! A broker's high watermark is the highest that it has shown: to a client, or in `replication-offset-checkpoint` on its own
-//! disk. That one lies at or below what the broker has stored (R1), so its disk shows everything below it at once; and what
-//! lies below anybody's is committed for good, since the faults of a run may lose nothing committed (`draw`). So a mark never
-//! falls, whatever the broker says after a restart or as the next leader. The highest mark of all brokers would be wrong for
-//! each of them: a deposed leader holds other records below it until it has cut them.
-//! A power loss takes back what was not synced, block by block: from then on that disk may hold less than its mark, also since
-//! answers from before may arrive after it; what is whole in it must still be right. A failed sync loses nothing before the power does. Retention moves the start
-//! of a log, not the history. The topic that tells of objects has one replica per partition, so a power loss may take any of it, as
-//! anywhere; it is left out. A topic that was deleted and created again has another id, so another history.
-//! Cost: only what is new below a mark is read, and the last batch of what was read before, which no cut may have taken;
-//! everything of a broker again after its process has ended.
+//! The checker uses the highest high watermark that each broker has exposed, either to a client or in its
+//! `replication-offset-checkpoint` file. The broker has written everything below it (R1), and those records stay
+//! committed, because `generator` never combines faults that may lose committed data. The value therefore never
+//! decreases, whatever the broker reports after a restart or as a new leader. A maximum over all brokers would be
+//! wrong, because a deposed leader has divergent records below it until it truncates.
+//!
+//! Special cases:
+//!
+//! - A power loss discards unsynced blocks, and earlier responses may still arrive afterwards. That disk may then end
+//!   below its high watermark, but its whole batches must still match. A failed sync alone loses nothing.
+//! - Retention advances the start of a log but does not change the history.
+//! - The WAL metadata topic is skipped. It has one replica, so a power loss may lose any part of it.
+//! - A recreated topic has a new ID and therefore a new history.
+//!
+//! Each check reads only new batches and the last batch of the previous check, which must not have been truncated.
+//! After a broker's process exits, its logs are read again from the start.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,49 +34,50 @@ use sakia_protocol::batch::{StoredBatch, for_each_record, scan};
 use crate::cluster::FOLDER;
 use crate::history::{History, Place};
 
-/// How often disks are looked at.
+/// Interval between checks.
 pub const EVERY: Duration = Duration::from_millis(100);
 
-/// Nothing to compare, and no second disk that keeps what a first one loses.
+/// This topic has a single replica, so there is nothing to compare.
 const ONE_REPLICA: &str = "__remote_wal_log_metadata";
 
-/// A partition by the id of its topic, as its folder names it.
+/// The topic ID, as stored in the partition directory, and the partition index.
 type Identity = (Vec<u8>, i32);
 
-/// The disks of a cluster's brokers, and what they held so far.
+/// The brokers' disks and the batches seen on them so far.
 pub struct Prefixes {
     disks: Vec<(i32, Machine)>,
-    /// Topics that live as long as the run, and whose records have values: these are held against what clients were told.
+    /// Topics that exist for the whole run and whose records have values. Their records are also compared with the
+    /// client history.
     lasting: BTreeSet<String>,
-    /// What brokers told clients.
+    /// The highest high watermark that each broker has returned to a client.
     told: RefCell<BTreeMap<(i32, Place), i64>>,
-    /// Brokers whose disks may have lost something.
+    /// Brokers that may have lost unsynced data.
     lost_power: RefCell<BTreeSet<i32>>,
     replicas: RefCell<BTreeMap<(i32, Place), Seen>>,
     histories: RefCell<BTreeMap<Identity, BTreeMap<i64, Committed>>>,
 }
 
-/// A batch of the one history.
+/// A batch in the history of a partition.
 struct Committed {
     bytes: Bytes,
     next: i64,
-    /// On whose disk it was seen first.
+    /// The broker on whose disk the batch was first seen.
     broker: i32,
 }
 
-/// How far a replica was compared.
+/// The position up to which a replica has been checked.
 #[derive(Clone, Default)]
 struct Seen {
     topic: Vec<u8>,
     segment: String,
     position: u64,
-    /// The offset after the last batch; `None` before the first.
+    /// The offset after the last checked batch, or `None` if there is none yet.
     next: Option<i64>,
-    /// That batch; it ends at `position`.
+    /// The last checked batch. It ends at `position`.
     last: Bytes,
 }
 
-/// A replica as it is being read.
+/// The replica being checked and its high watermark.
 struct Reading<'a> {
     broker: i32,
     place: &'a Place,
@@ -84,31 +90,31 @@ impl Prefixes {
         Self { disks, lasting, told, lost_power, replicas, histories }
     }
 
-    /// A broker told a client its high watermark.
-    pub fn told(&self, broker: i32, place: &Place, high_watermark: i64) {
+    /// Records a high watermark that a broker returned to a client.
+    pub fn on_high_watermark(&self, broker: i32, place: &Place, high_watermark: i64) {
         let mut told = self.told.borrow_mut();
         let known = told.entry((broker, place.clone())).or_default();
         *known = high_watermark.max(*known);
     }
 
-    /// A broker's process has ended: what the next one makes of its disk is read from the start.
+    /// Makes the next check read the broker's logs from the start, because log recovery may change them.
     pub fn read_anew(&self, broker: i32) {
         self.replicas.borrow_mut().retain(|(id, _), _| *id != broker);
     }
 
-    /// A broker's machine loses its power.
+    /// Records that the broker may have lost unsynced data.
     pub fn loses_power(&self, broker: i32) {
         self.lost_power.borrow_mut().insert(broker);
         self.read_anew(broker);
     }
 
-    /// Reads everything once more.
+    /// Checks all logs again from the start.
     pub fn look_at_everything(&self, history: &History) {
         self.disks.iter().for_each(|(broker, _)| self.read_anew(*broker));
         self.look(history);
     }
 
-    /// Reads what is new below the marks.
+    /// Checks the batches that have fallen below a high watermark since the last call.
     pub fn look(&self, history: &History) {
         for (broker, machine) in &self.disks {
             for (place, mark) in self.marks(*broker, machine) {
@@ -121,7 +127,7 @@ impl Prefixes {
         }
     }
 
-    /// High watermarks that the broker has shown.
+    /// Returns the highest high watermark that the broker has exposed for each partition.
     fn marks(&self, broker: i32, machine: &Machine) -> BTreeMap<Place, i64> {
         let file = machine.disk().content(format!("{FOLDER}/{HIGH_WATERMARK_FILE}"));
         let rows = file.ok().and_then(|file| OffsetCheckpoint::decode(&file).ok()).unwrap_or_default().offsets;
@@ -137,8 +143,8 @@ impl Prefixes {
         marks
     }
 
-    /// The last batch that was read stands where it was, if its segment does: what is committed is not cut, not even to be
-    /// filled again.
+    /// Asserts that the last checked batch is unchanged if its segment still exists. Committed records must never be
+    /// truncated, even if they are fetched again afterwards.
     fn stands(&self, reading: &Reading<'_>, machine: &Machine, known: &Seen) {
         let Reading { broker, place, mark } = reading;
         let folder = format!("{FOLDER}/{}-{}", place.0, place.1);
@@ -154,43 +160,41 @@ impl Prefixes {
         };
         assert!(
             found.starts_with(&known.last),
-            "{place:?} on broker {broker} was cut below its high watermark {mark}: it held {:?}, at {:?}",
+            "{place:?} on broker {broker} was truncated below its high watermark {mark}: it ended at {:?}, at \
+                 {:?}",
             known.next,
             now().as_duration()
         );
     }
 
-    /// Reads on below the mark, and says how far it came.
+    /// Checks the new batches below the high watermark and returns the new position.
     fn read(&self, reading: &Reading<'_>, machine: &Machine, known: Seen, history: &History) -> Seen {
         let Reading { broker, place, mark } = reading;
         let folder = format!("{FOLDER}/{}-{}", place.0, place.1);
         let disk = machine.disk();
         let may_lack = self.lost_power.borrow().contains(broker) || !self.lasting.contains(&place.0);
         let Ok(topic) = disk.content(format!("{folder}/{PARTITION_FILE}")) else {
-            assert!(
-                may_lack,
-                "broker {broker} has no folder of {place:?}, of which {mark} records are committed there"
-            );
+            assert!(may_lack, "broker {broker} has no directory for {place:?}, although its high watermark is {mark}");
             return known;
         };
-        let mut names = disk.names(&folder).expect("it holds a file");
+        let mut names = disk.names(&folder).expect("file or object should exist");
         names.retain(|name| name.ends_with(".log"));
         let place_of = |seen: &Seen| names.iter().position(|name| *name == seen.segment);
         let mut seen = match known {
-            // Another topic of the name, or a log that begins later than what was read of it.
+            // Start over if the topic was recreated or the last checked segment was deleted.
             known if known.topic != topic || place_of(&known).is_none() => Seen { topic, ..Seen::default() },
             known => known,
         };
         let mut position = seen.position;
         for name in &names[place_of(&seen).unwrap_or(0)..] {
-            let content = disk.content_from(format!("{folder}/{name}"), position).expect("it is listed");
+            let content = disk.content_from(format!("{folder}/{name}"), position).expect("file or object should exist");
             for batch in scan(&content) {
                 let (base, next) = (batch.header.base_offset.get(), batch.header.next_offset().get());
                 let follows = seen.next.is_none_or(|end| end == base);
                 if next > *mark || (!follows && may_lack) {
                     return seen;
                 }
-                assert!(follows, "{place:?} on broker {broker} has a hole {:?}..{base} below {mark}", seen.next);
+                assert!(follows, "{place:?} on broker {broker} has an offset gap {:?}..{base} below {mark}", seen.next);
                 self.compare(reading, &seen.topic, &batch, history);
                 let end = u64::try_from(batch.position + batch.bytes.len()).expect("usize fits u64");
                 let last = Bytes::copy_from_slice(batch.bytes);
@@ -198,7 +202,7 @@ impl Prefixes {
             }
             position = 0;
         }
-        // A copy that begins anew, or a replica behind what retention took, holds nothing at first.
+        // A log is empty after a read replica was reset, or after a follower fell behind the leader's log start offset.
         let begins_at = names.last().and_then(|name| name.strip_suffix(".log")?.parse::<i64>().ok());
         assert!(
             seen.next.or(begins_at) >= Some(*mark) || may_lack,
@@ -218,8 +222,8 @@ impl Prefixes {
         if let Some((found, known)) = overlapping {
             assert!(
                 known.bytes == batch.bytes,
-                "{place:?} differs on brokers {} and {broker} below the high watermark {mark} of the second: {found}..{} there, \
-                 {base}..{next} at epoch {:?} here, at {:?}",
+                "{place:?} differs on brokers {} and {broker} below the latter's high watermark {mark}: \
+                     {found}..{} versus {base}..{next} in epoch {:?}, at {:?}",
                 known.broker,
                 known.next,
                 batch.header.leader_epoch,
@@ -231,10 +235,10 @@ impl Prefixes {
         if self.lasting.contains(&place.0) {
             let who = format!("the disk of broker {broker}");
             let read = for_each_record(&bytes, 64 << 20, |placed| {
-                let value = Bytes::copy_from_slice(placed.record.value.expect("producers send values"));
+                let value = Bytes::copy_from_slice(placed.record.value.expect("records should have a value"));
                 history.commit(place, placed.offset.get(), &value, &who);
             });
-            read.expect("a scanned batch is right");
+            read.expect("scanned batch should be valid");
         }
         committed.insert(base, Committed { bytes, next, broker: *broker });
     }

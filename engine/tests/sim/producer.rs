@@ -1,12 +1,15 @@
-//! Producers that know what they were told.
+//! Producers that record every acknowledgement in the [`History`].
 //!
-//! `run` is idempotent, as a real client is: own producer id, sequence numbers, several batches in flight, each sent again
-//! with the same number until it is acknowledged. `run_unacknowledged` sends with acks=0 and never twice.
-//! A value is `writer:number filler`; numbers of a writer count from 0 without holes.
+//! [`run`] is an idempotent producer: it has a producer ID and sequence numbers, keeps several batches in flight, and
+//! retries each until it is acknowledged. [`run_unacknowledged`] uses acks=0 and never retries. Each value has the form
+//! `writer:number filler`, with consecutive numbers from 0.
 //!
-//! Checked at once: with acks=all the first batch in flight is never out of order: everything before it was acknowledged, so
-//! every leader must know it (DESIGN 13.1, 13.4). And whatever follows a batch that was refused is not out of order: clients would take
-//! that for a loss and begin anew.
+//! The idempotent producer checks two invariants:
+//!
+//! - With acks=all, the first in-flight batch never gets an out-of-order error. All earlier batches were acknowledged,
+//!   so every leader must have them.
+//! - A batch that follows a rejected batch never gets an out-of-order error either. A real client would treat that as
+//!   data loss and reset its sequence numbers.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -26,7 +29,7 @@ use tracing::{debug, info};
 use crate::history::{History, Place, Promise, writer_and_number};
 use crate::kafka::{Kafka, ProducedTo, Trouble};
 
-/// What a producer does.
+/// The workload of one producer.
 #[derive(Clone, Debug)]
 pub struct Writing {
     pub place: Place,
@@ -36,12 +39,12 @@ pub struct Writing {
     pub value_bytes: Range<u64>,
     pub in_flight: usize,
     pub pause: Range<Duration>,
-    /// Ends after so many records; else when the run is over.
+    /// The producer stops after this many records, or when the run ends.
     pub records_max: u64,
 }
 
 impl Writing {
-    /// A steady writer of small batches.
+    /// Returns a workload of small batches at a steady rate.
     pub fn steady(place: &Place, writer: &str, promise: Promise) -> Self {
         Self {
             place: place.clone(),
@@ -69,13 +72,14 @@ struct Producer {
     id: i64,
     epoch: i16,
     next_sequence: i32,
-    /// The partition has a batch of this identity. Before that one batch is sent at a time: a broker takes any first number
-    /// of a producer that it does not know, as Kafka does, so a second batch could overtake a first that was refused.
+    /// Whether the partition has a batch with this producer ID. Until then only one batch is in flight: like Kafka, a
+    /// broker accepts any first sequence number from an unknown producer, so a second batch could overtake a rejected
+    /// first one.
     is_known: bool,
     written: u64,
 }
 
-/// Writes until the run is over; then everything sent is acknowledged.
+/// Produces until the run ends. Returns only after every batch it sent has been acknowledged.
 pub async fn run(kafka: Rc<Kafka>, history: Rc<History>, writing: Writing, random: Random) {
     let (id, epoch) = fresh_id(&kafka).await;
     let mut producer = Producer {
@@ -110,18 +114,20 @@ async fn fresh_id(kafka: &Kafka) -> (i64, i16) {
 
 impl Producer {
     fn draw_batches(&mut self) -> Vec<Batch> {
-        let count = self.random.within(1..u64::try_from(self.writing.in_flight).expect("a few") + 1);
+        let count =
+            self.random.within(1..u64::try_from(self.writing.in_flight).expect("value fits the target type") + 1);
         let batches = (0..count).map(|_| {
             let records = self.random.within(self.writing.records.clone());
             let values = (0..records).map(|_| {
-                let len = usize::try_from(self.random.within(self.writing.value_bytes.clone())).expect("short");
+                let len = usize::try_from(self.random.within(self.writing.value_bytes.clone()))
+                    .expect("value fits the target type");
                 let number = self.written;
                 self.written += 1;
                 value(&self.writing.writer, number, len)
             });
             let values: Vec<Bytes> = values.collect();
             let sequence = self.next_sequence;
-            self.next_sequence += i32::try_from(values.len()).expect("a few");
+            self.next_sequence += i32::try_from(values.len()).expect("value fits the target type");
             Batch { sequence, values }
         });
         let batches = batches.collect();
@@ -129,10 +135,10 @@ impl Producer {
         batches
     }
 
-    /// Sends batches in order, all before the first answer. Gives those to be sent again, in order.
+    /// Pipelines `batches` in order and waits for the responses. Returns the batches to retry, in order.
     async fn send(&mut self, batches: Vec<Batch>) -> Vec<Batch> {
         let (topic, partition) = self.writing.place.clone();
-        let index = usize::try_from(partition).expect("not negative");
+        let index = usize::try_from(partition).expect("index is not negative");
         let found = self.kafka.partition(&topic, index).await;
         let Some((id, leader)) = found.ok().and_then(|(id, view)| Some((id, view.leader?))) else {
             self.look_again().await;
@@ -152,7 +158,7 @@ impl Producer {
         }
         let mut again = Vec::new();
         let mut reset = false;
-        // Nothing of a batch that was refused so is in this leader's log.
+        // The sequence number of the first batch that this leader rejected without appending it.
         let mut refused = None;
         let mut batches = batches;
         let rest = batches.split_off(sent);
@@ -166,7 +172,7 @@ impl Producer {
             match code {
                 ErrorCode::None => {
                     self.is_known = true;
-                    let base = answer.expect("it has a code").base_offset;
+                    let base = answer.expect("a successful code implies a response").base_offset;
                     debug!(writer, sequence = batch.sequence, base, "acknowledged");
                     self.history.acknowledged(&self.writing.place, base, &batch.values, self.writing.promise);
                     continue;
@@ -174,7 +180,8 @@ impl Producer {
                 ErrorCode::OutOfOrderSequenceNumber | ErrorCode::UnknownProducerId if again.is_empty() => {
                     assert!(
                         !self.history.holds(self.writing.promise),
-                        "{writer} is told {} for sequence {} by broker {leader} at {:?}: an acknowledged batch is gone",
+                        "{writer} received {} for sequence {} from broker {leader} at {:?}: an acknowledged \
+                             batch was lost",
                         code.name(),
                         batch.sequence,
                         now().as_duration()
@@ -182,14 +189,20 @@ impl Producer {
                     reset = true;
                 }
                 ErrorCode::OutOfOrderSequenceNumber => {
-                    assert_eq!(refused, None, "{writer} is told that {} is out of order", batch.sequence);
+                    assert_eq!(
+                        refused, None,
+                        "{writer} received an error that sequence {} is out of order",
+                        batch.sequence
+                    );
                 }
                 code if is_retriable(code) => {
-                    debug!(writer, sequence = batch.sequence, ?answer, "again");
+                    debug!(writer, sequence = batch.sequence, ?answer, "retrying batch");
                     let is_refused = matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::NotEnoughReplicas);
                     refused = refused.or(is_refused.then_some(batch.sequence));
                 }
-                code => panic!("{writer} is told {} for sequence {}: {answer:?}", code.name(), batch.sequence),
+                code => {
+                    panic!("{writer} received unexpected {} for sequence {}: {answer:?}", code.name(), batch.sequence)
+                }
             }
             again.push(batch);
         }
@@ -204,10 +217,10 @@ impl Producer {
         again
     }
 
-    /// With acks=1 a failover may lose what was acknowledged: a new identity, as Kafka's clients do.
+    /// Switches to a new producer ID, as Kafka clients do when a failover has lost records acknowledged with acks=1.
     async fn begin_anew(&mut self, batches: &mut [Batch]) {
         let (writer, from) = writer_and_number(&batches[0].values[0]);
-        info!(writer, from, "begins anew");
+        info!(writer, from, "resetting producer ID");
         let place = &self.writing.place;
         self.history.with(place, |partition| partition.sent_anew.entry(writer).or_default().push(from));
         (self.id, self.epoch) = fresh_id(&self.kafka).await;
@@ -215,7 +228,7 @@ impl Producer {
         self.is_known = false;
         for batch in batches {
             batch.sequence = self.next_sequence;
-            self.next_sequence += i32::try_from(batch.values.len()).expect("a few");
+            self.next_sequence += i32::try_from(batch.values.len()).expect("value fits the target type");
         }
     }
 
@@ -235,7 +248,7 @@ impl Producer {
     }
 }
 
-/// Errors after which a client asks for metadata and sends the same again.
+/// Returns whether a client should refresh its metadata and retry after `code`.
 fn is_retriable(code: ErrorCode) -> bool {
     matches!(
         code,
@@ -252,7 +265,7 @@ fn is_retriable(code: ErrorCode) -> bool {
     )
 }
 
-/// A batch of these values.
+/// Encodes `values` as one record batch.
 pub fn encode(mut builder: BatchBuilder, values: &[Bytes]) -> Bytes {
     let timestamp_ms = wall_clock_ms();
     for value in values {
@@ -265,7 +278,8 @@ fn value(writer: &str, number: u64, len: usize) -> Bytes {
     let mut text = format!("{writer}:{number} ");
     while text.len() < len {
         text.push(char::from(
-            b'a' + u8::try_from((number + u64::try_from(text.len()).expect("short")) % 26).expect("below 26"),
+            b'a' + u8::try_from((number + u64::try_from(text.len()).expect("value fits the target type")) % 26)
+                .expect("value fits the target type"),
         ));
     }
     Bytes::from(text.into_bytes())
@@ -275,7 +289,7 @@ fn note_sent(history: &History, place: &Place, writer: &str, promise: Option<Pro
     history.with(place, |partition| partition.writers.insert(writer.to_owned(), (promise, sent)));
 }
 
-/// Sends single records with acks=0, each once, over a connection of its own.
+/// Sends single records with acks=0 on a dedicated connection, without retries.
 pub async fn run_unacknowledged(kafka: Rc<Kafka>, history: Rc<History>, place: Place, writer: String) {
     let mut stream: Option<Stream> = None;
     let mut number = 0;
@@ -298,7 +312,7 @@ pub async fn run_unacknowledged(kafka: Rc<Kafka>, history: Rc<History>, place: P
             correlation_id: 0,
             client_id: Some("unacknowledged".into()),
         };
-        let frame = encode_request(&header, &request).expect("it can be encoded");
+        let frame = encode_request(&header, &request).expect("request should encode");
         let sent = timeout(Duration::from_millis(500), open.send(frame)).await;
         if !matches!(sent, Ok(Ok(()))) {
             stream = None;
@@ -308,7 +322,7 @@ pub async fn run_unacknowledged(kafka: Rc<Kafka>, history: Rc<History>, place: P
 
 async fn connect(kafka: &Kafka, place: &Place) -> Result<Stream, Trouble> {
     kafka.refresh(&[&place.0]).await?;
-    let index = usize::try_from(place.1).expect("not negative");
+    let index = usize::try_from(place.1).expect("index is not negative");
     let (_, view) = kafka.partition(&place.0, index).await?;
     let host = kafka.peer(view.leader.ok_or(Trouble::NoLeader)?)?.address().host.clone();
     let connecting = timeout(Duration::from_secs(1), Stream::connect(&host, 9092)).await;

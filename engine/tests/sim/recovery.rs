@@ -1,12 +1,12 @@
-//! What a broker meets that is no fault of a machine: somebody else's object in its stream, topics that were deleted behind its
-//! back, a controller that was restored from an old copy.
+//! Recovery from problems other than machine faults: a foreign object in a broker's WAL stream, a topic deleted while
+//! the broker was down, and a controller restored from an old backup.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::fs;
-use sakia_io::sim::{Crash, Failing, Machine};
+use sakia_io::sim::{Crash, Failing, Machine, sample_seeds};
 
 use crate::announced;
 use crate::checks;
@@ -20,17 +20,17 @@ use crate::trace;
 const MINUTE: Duration = Duration::from_secs(60);
 const FOREIGN: &[u8] = b"somebody else's";
 
-/// Numbers of a stream's objects that somebody else has put there.
+/// Returns those of `numbers` at which the stream has a foreign object.
 fn foreign(cluster: &Cluster, stream: &str, numbers: Range<u64>) -> Vec<u64> {
     let stands =
         |number: &u64| cluster.bucket.object(&object_key(stream, *number)).is_some_and(|bytes| bytes == FOREIGN);
     numbers.filter(stands).collect()
 }
 
-/// Case s3-1: the name of the next object is taken by other bytes.
+/// Case s3-1: the key of the broker's next object already holds different bytes.
 #[test]
-fn a_foreign_object_in_the_stream_brings_a_new_registration_and_references_go_on() {
-    for seed in 1..=4 {
+fn foreign_object_in_stream_triggers_reregistration() {
+    for seed in sample_seeds(1..=4) {
         let mut cluster = Cluster::started(seed, &Shape::default());
         let hosts = cluster.hosts();
         let place = ("orders".to_owned(), 0);
@@ -49,7 +49,7 @@ fn a_foreign_object_in_the_stream_brings_a_new_registration_and_references_go_on
         cluster.world.run_for(Duration::from_secs(1));
 
         let leader = checks::leader_of(&cluster, &place);
-        let (stream, sequence) = cluster.last_object(leader).expect("it has written something");
+        let (stream, sequence) = cluster.last_object(leader).expect("broker should have uploaded a WAL object");
         let bucket = cluster.bucket.clone();
         let begun = stream.clone();
         let numbers = sequence + 1..sequence + 40;
@@ -62,7 +62,7 @@ fn a_foreign_object_in_the_stream_brings_a_new_registration_and_references_go_on
                 }
             }
         };
-        cluster.world.block_on(&cluster.outside, MINUTE, intruding).expect("nothing is waited for");
+        cluster.world.block_on(&cluster.outside, MINUTE, intruding).expect("task should complete immediately");
         cluster.damaged.extend(numbers.clone().map(|next| object_key(&stream, next)));
         let intruders = foreign(&cluster, &stream, numbers.clone());
         let told = trace::told_while(|| cluster.world.run_for(Duration::from_secs(3)));
@@ -78,15 +78,21 @@ fn a_foreign_object_in_the_stream_brings_a_new_registration_and_references_go_on
         let before = counts(&cluster);
         cluster.world.run_for(Duration::from_secs(2));
         let after = counts(&cluster);
-        assert!(after.0 > before.0 + 50, "seed {seed}: references go on: {before:?}, {after:?}");
-        assert_eq!(after.1, before.1, "seed {seed}: followers read the bucket again");
-        assert!(!intruders.is_empty() && foreign(&cluster, &stream, numbers) == intruders, "seed {seed}: they stay");
+        assert!(
+            after.0 > before.0 + 50,
+            "seed {seed}: the leader should keep sending references: {before:?}, {after:?}"
+        );
+        assert_eq!(after.1, before.1, "seed {seed}: followers should use the remote WAL again");
+        assert!(
+            !intruders.is_empty() && foreign(&cluster, &stream, numbers) == intruders,
+            "seed {seed}: foreign objects must not be overwritten"
+        );
         let reading = announced::told(Kafka::new("reader", &hosts), announced::CREATED);
-        let told = cluster.world.block_on(&cluster.outside, MINUTE, reading).expect("the topic is read");
+        let told = cluster.world.block_on(&cluster.outside, MINUTE, reading).expect("read timed out");
         let epoch = stream.rsplit('/').next().and_then(|epoch| epoch.parse().ok()).expect("a broker epoch");
         let is_told = |number: &u64| told.contains_key(&(epoch, *number));
-        assert!(!intruders.iter().any(is_told), "seed {seed}: nobody is told of them");
-        // The broker whose stream it was uploads again when it leads.
+        assert!(!intruders.iter().any(is_told), "seed {seed}: foreign objects must not appear in the WAL metadata");
+        // The fenced broker uploads again when it becomes leader.
         let other = 1 - leader;
         cluster.stop_broker(other);
         cluster.start_broker(other);
@@ -99,11 +105,11 @@ fn a_foreign_object_in_the_stream_brings_a_new_registration_and_references_go_on
 }
 
 #[test]
-fn an_object_that_cannot_be_read_sends_only_its_own_partitions_to_bytes() {
+fn unreadable_object_triggers_fallback_only_for_its_partitions() {
     let mut cluster = Cluster::started(9, &Shape::default());
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 12, 2, &[("min.insync.replicas", "1")]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let place = ("orders".to_owned(), 0);
     let places: Vec<_> = (0..12).map(|partition| ("orders".to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &places);
@@ -113,7 +119,7 @@ fn an_object_that_cannot_be_read_sends_only_its_own_partitions_to_bytes() {
     cluster.spawn_awaited(&history, running);
     cluster.world.run_for(Duration::from_secs(1));
     let leader = checks::leader_of(&cluster, &place);
-    let (stream, sequence) = cluster.last_object(leader).expect("it has written something");
+    let (stream, sequence) = cluster.last_object(leader).expect("broker should have uploaded a WAL object");
     let hidden = 3;
     cluster.bucket.change_faults(|faults| {
         let next = sequence + 5..sequence + 5 + hidden;
@@ -121,16 +127,16 @@ fn an_object_that_cannot_be_read_sends_only_its_own_partitions_to_bytes() {
     });
     cluster.world.run_for(Duration::from_secs(2));
     let asked = cluster.metric("sakia_wal_fallbacks_total", "object_unreadable");
-    assert!(asked > 0, "an object was hidden");
-    assert!(asked <= hidden, "one partition is written, and {asked} asked for bytes of {hidden} objects");
+    assert!(asked > 0, "a hidden object should trigger a fallback");
+    assert!(asked <= hidden, "{asked} fallbacks for {hidden} hidden objects of a single partition");
     checks::finish(&mut cluster, &history, &[]);
 }
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
 
-/// Folders of a broker whose names begin like this.
+/// Returns the entries of a broker's log directory whose names start with `prefix`.
 fn folders(cluster: &Cluster, number: usize, begin: &str) -> Vec<String> {
-    let names = cluster.brokers[number].machine.disk().names(FOLDER).expect("it has a data folder");
+    let names = cluster.brokers[number].machine.disk().names(FOLDER).expect("log directory should exist");
     names.into_iter().filter(|name| name.starts_with(begin)).collect()
 }
 
@@ -141,7 +147,7 @@ fn create(cluster: &Cluster, topic: &'static str) {
 fn create_on(cluster: &Cluster, topic: &'static str, replicas: i16) {
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic(topic, 1, replicas, &[("min.insync.replicas", "1")]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
 }
 
 fn restart(cluster: &mut Cluster, number: usize) {
@@ -150,7 +156,7 @@ fn restart(cluster: &mut Cluster, number: usize) {
 }
 
 #[test]
-fn a_broker_that_cannot_close_a_log_has_not_stopped_cleanly() {
+fn failed_log_close_prevents_clean_shutdown_marker() {
     let mut cluster = Cluster::started(10, &Shape::default());
     create(&cluster, "orders");
     let place = ("orders".to_owned(), 0);
@@ -160,18 +166,18 @@ fn a_broker_that_cannot_close_a_log_has_not_stopped_cleanly() {
     let running = producer::run(Kafka::new("w0", &cluster.hosts()), history.clone(), writing, cluster.world.random());
     cluster.spawn_awaited(&history, running);
     cluster.world.run_for(Duration::from_secs(1));
-    // The next sync of the log is its last one.
+    // The next sync of this log is the one during shutdown.
     cluster.brokers[1].machine.disk().fail_syncs(Failing::next().on("orders-0/00000000000000000000.log"));
     cluster.stop_broker(1);
     let left = [".kafka_cleanshutdown", "sakia-failed"].map(|name| folders(&cluster, 1, name).len());
-    assert_eq!(left, [0, 1], "the next start writes again what the disk gave up");
+    assert_eq!(left, [0, 1], "the broker should leave a failure marker instead of a clean shutdown marker");
     cluster.start_broker(1);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
     checks::finish(&mut cluster, &history, &[]);
 }
 
 #[test]
-fn the_folder_of_a_topic_that_was_deleted_meanwhile_is_set_aside_and_deleted_a_week_later() {
+fn directory_of_topic_deleted_while_down_becomes_stray_and_expires() {
     let mut cluster = Cluster::started(5, &Shape { shards: 2, ..Shape::default() });
     create(&cluster, "orders");
     create(&cluster, "kept");
@@ -181,11 +187,11 @@ fn the_folder_of_a_topic_that_was_deleted_meanwhile_is_set_aside_and_deleted_a_w
     cluster.crash_broker(1, Crash::Kill);
     let kafka = Kafka::new("admin", &cluster.hosts());
     let deleting = async move { kafka.delete_topic("orders").await };
-    cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("it is deleted");
+    cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("topic deletion timed out");
     cluster.start_broker(1);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&kept));
     assert_eq!(folders(&cluster, 1, "orders").len(), 1);
-    // Another one of the name: its partition begins empty.
+    // A new topic with the same name starts with an empty log.
     create(&cluster, "orders");
     checks::wait_full_isr(&cluster, &[("orders".to_owned(), 0), kept.clone()]);
     let found = folders(&cluster, 1, "orders");
@@ -196,7 +202,7 @@ fn the_folder_of_a_topic_that_was_deleted_meanwhile_is_set_aside_and_deleted_a_w
     cluster.brokers[1].machine.clock().jump_ms(7 * DAY_MS - 60_000);
     restart(&mut cluster, 1);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&kept));
-    assert_eq!(folders(&cluster, 1, "orders").len(), 2, "the week is not over");
+    assert_eq!(folders(&cluster, 1, "orders").len(), 2, "a stray directory should be kept for a week");
     cluster.brokers[1].machine.clock().jump_ms(120_000);
     restart(&mut cluster, 1);
     checks::wait_full_isr(&cluster, &[kept]);
@@ -204,34 +210,37 @@ fn the_folder_of_a_topic_that_was_deleted_meanwhile_is_set_aside_and_deleted_a_w
     assert_eq!(folders(&cluster, 1, "orders"), ["orders-0"]);
 }
 
-/// Copies a folder of files and folders of files.
+/// Copies a directory recursively.
 pub fn copy(cluster: &Cluster, machine: &Machine, from: &'static str, to: &'static str) {
     let copying = async move {
         let mut folders = vec![String::new()];
         while let Some(folder) = folders.pop() {
             let (from, to) = (format!("{from}{folder}"), format!("{to}{folder}"));
-            fs::create_dir_all(to.as_ref()).await.expect("the disk works");
-            for entry in fs::list_dir(from.as_ref()).await.expect("the disk works") {
+            fs::create_dir_all(to.as_ref()).await.expect("disk operation should succeed");
+            for entry in fs::list_dir(from.as_ref()).await.expect("disk operation should succeed") {
                 let name = &entry.name;
                 if entry.is_dir {
                     folders.push(format!("{folder}/{name}"));
                 } else {
-                    let content = fs::read_file(format!("{from}/{name}").as_ref()).await.expect("the disk works");
-                    fs::replace_file(format!("{to}/{name}").as_ref(), content).await.expect("the disk works");
+                    let content =
+                        fs::read_file(format!("{from}/{name}").as_ref()).await.expect("disk operation should succeed");
+                    fs::replace_file(format!("{to}/{name}").as_ref(), content)
+                        .await
+                        .expect("disk operation should succeed");
                 }
             }
         }
     };
-    cluster.world.block_on(machine, MINUTE, copying).expect("files are copied");
+    cluster.world.block_on(machine, MINUTE, copying).expect("copy timed out");
 }
 
-/// Puts the controller's folder aside and another one in its place; nothing may run there.
+/// Saves the controller's log directory as `keep_as` and replaces it with `restore_from`. The controller must be down.
 pub fn swap(cluster: &Cluster, keep_as: &'static str, take: &'static str) {
     let machine = &cluster.controllers[0].machine;
     machine.up();
     copy(cluster, machine, FOLDER, keep_as);
-    let wiping = async { fs::remove_dir_all(FOLDER.as_ref()).await.expect("the disk works") };
-    cluster.world.block_on(machine, MINUTE, wiping).expect("it is removed");
+    let wiping = async { fs::remove_dir_all(FOLDER.as_ref()).await.expect("disk operation should succeed") };
+    cluster.world.block_on(machine, MINUTE, wiping).expect("removal timed out");
     copy(cluster, machine, take, FOLDER);
 }
 
@@ -240,9 +249,9 @@ pub fn forget_metadata(cluster: &Cluster, number: usize) {
     machine.up();
     let removing = async {
         let path = format!("{FOLDER}/metadata-seen");
-        fs::remove_file(path.as_ref()).await.expect("it is there");
+        fs::remove_file(path.as_ref()).await.expect("file or object should exist");
     };
-    cluster.world.block_on(machine, MINUTE, removing).expect("it is removed");
+    cluster.world.block_on(machine, MINUTE, removing).expect("removal timed out");
 }
 
 pub fn crash_everything(cluster: &mut Cluster) {
@@ -259,7 +268,7 @@ pub fn start_everything(cluster: &mut Cluster) {
     }
 }
 
-/// A cluster with a copy of its controller's folder at `/old`, from the time when it had one topic.
+/// Starts a cluster and backs up the controller's log directory to `/old` when only the topic `early` exists.
 fn with_old_copy(seed: u64) -> Cluster {
     let mut cluster = Cluster::started(seed, &Shape::default());
     create(&cluster, "early");
@@ -272,9 +281,9 @@ fn with_old_copy(seed: u64) -> Cluster {
     cluster
 }
 
-/// Incarnations in the names of all objects, a broker's at least.
+/// Returns the cluster incarnations that occur in WAL object keys. Panics if `leader` has uploaded nothing.
 fn incarnation(cluster: &Cluster, leader: usize) -> std::collections::BTreeSet<String> {
-    cluster.last_object(leader).expect("it has written something");
+    cluster.last_object(leader).expect("broker should have uploaded a WAL object");
     let keys = cluster.bucket.keys();
     let parts = keys.iter().filter_map(|key| key.as_str().split_once("/wal/"));
     parts.map(|(incarnation, _)| incarnation.to_owned()).collect()
@@ -306,13 +315,13 @@ pub fn a_controller_restored_from_an_old_copy_costs_no_folder() {
     start_everything(&mut cluster);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&early));
     for number in [0, 1] {
-        assert_eq!(folders(&cluster, number, "late"), ["late-0"], "the image knows less than the folder");
+        assert_eq!(folders(&cluster, number, "late"), ["late-0"], "a stale metadata image must not remove directories");
     }
     write_some(&cluster, "early");
     assert_eq!(before.len(), 1);
     let after = incarnation(&cluster, leader);
-    assert_eq!(after.len(), 2, "objects have names that nobody can have given before: {after:?}");
-    // Its log grows beyond what the brokers had seen, and time passes.
+    assert_eq!(after.len(), 2, "the restored cluster should use a new incarnation: {after:?}");
+    // Grow the metadata log past the offset that the brokers had seen, and then let a week pass.
     for topic in ["p", "q", "r", "s", "t", "u", "v", "w", "x", "y", "z", "aa", "bb", "cc", "dd", "ee", "ff", "gg"] {
         create(&cluster, topic);
     }
@@ -320,14 +329,18 @@ pub fn a_controller_restored_from_an_old_copy_costs_no_folder() {
         cluster.brokers[number].machine.clock().jump_ms(8 * DAY_MS);
         restart(&mut cluster, number);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&early));
-        assert_eq!(folders(&cluster, number, "late"), ["late-0"], "nor is it ever sure again");
+        assert_eq!(
+            folders(&cluster, number, "late"),
+            ["late-0"],
+            "the directory must be kept after the metadata log has caught up"
+        );
         let seen = cluster.brokers[number].machine.disk().content(format!("{FOLDER}/metadata-seen"));
-        assert!(String::from_utf8_lossy(&seen.expect("it is there")).contains("lost=true"));
+        assert!(String::from_utf8_lossy(&seen.expect("file or object should exist")).contains("lost=true"));
     }
 }
 
 #[test]
-fn brokers_that_live_while_their_controller_goes_back_to_an_old_copy_end_and_their_next_processes_lose_no_folder() {
+fn running_brokers_exit_on_controller_restore_and_keep_directories() {
     let mut cluster = with_old_copy(8);
     let early = ("early".to_owned(), 0);
     create(&cluster, "late");
@@ -345,7 +358,7 @@ fn brokers_that_live_while_their_controller_goes_back_to_an_old_copy_end_and_the
             break;
         }
     }
-    assert!(have_ended(&cluster), "what they know, the controller does not");
+    assert!(have_ended(&cluster), "brokers with newer metadata than the controller should exit");
     for number in [0, 1] {
         restart(&mut cluster, number);
     }
@@ -354,26 +367,26 @@ fn brokers_that_live_while_their_controller_goes_back_to_an_old_copy_end_and_the
         assert_eq!(folders(&cluster, number, "late"), ["late-0"]);
     }
     write_some(&cluster, "early");
-    assert_eq!(incarnation(&cluster, leader).len(), 2, "no name of an object is used again");
+    assert_eq!(incarnation(&cluster, leader).len(), 2, "object keys must not be reused");
 }
 
 #[test]
-fn a_folder_that_was_set_aside_is_taken_back_when_the_cluster_knows_its_topic_again() {
+fn stray_directory_is_restored_when_its_topic_reappears() {
     let mut cluster = with_old_copy(7);
     create(&cluster, "late");
     let (early, late) = (("early".to_owned(), 0), ("late".to_owned(), 0));
     checks::wait_full_isr(&cluster, std::slice::from_ref(&late));
     write_some(&cluster, "late");
     cluster.world.run_for(Duration::from_secs(1));
-    let written = checks::read_replica(&cluster.brokers[1], &late).expect("it has a log").bytes;
+    let written = checks::read_replica(&cluster.brokers[1], &late).expect("replica should have a log").bytes;
     assert!(!written.is_empty());
     crash_everything(&mut cluster);
     swap(&cluster, "/new", "/old");
-    // A folder that does not know what it has seen cannot tell the controller.
+    // Without its `metadata-seen` file, this broker cannot report the metadata loss to the controller.
     forget_metadata(&cluster, 0);
     cluster.start_controller(0);
     cluster.start_broker(0);
-    // What was lost is hidden by what has come since, before the other broker looks.
+    // New metadata records hide the loss before the other broker starts.
     for topic in ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"] {
         create_on(&cluster, topic, 1);
     }
@@ -386,13 +399,13 @@ fn a_folder_that_was_set_aside_is_taken_back_when_the_cluster_knows_its_topic_ag
     swap(&cluster, "/old", "/new");
     forget_metadata(&cluster, 0);
     start_everything(&mut cluster);
-    // The broker that knows of a later log may register second: then the first one's process ends.
+    // If the broker with newer metadata registers second, the first broker exits and must be restarted.
     cluster.world.run_for(Duration::from_secs(2));
     cluster.start_missing();
     checks::wait_full_isr(&cluster, std::slice::from_ref(&late));
     for number in [0, 1] {
         assert_eq!(folders(&cluster, number, "late"), ["late-0"]);
-        let read = checks::read_replica(&cluster.brokers[number], &late).expect("it has a log").bytes;
+        let read = checks::read_replica(&cluster.brokers[number], &late).expect("replica should have a log").bytes;
         assert!(read == written, "broker {number}: {} bytes of {}", read.len(), written.len());
     }
 }

@@ -1,4 +1,5 @@
-//! What happens in a run: a cluster of some shape, topics, load, and faults at their times; `draw` makes one from a seed.
+//! Runs a scenario: a cluster, topics, a workload and a timeline of faults. `generator` builds random scenarios, and
+//! `scenario_builder` hand-written ones.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -22,14 +23,14 @@ use crate::producer::Writing;
 use crate::witness::Witness;
 use crate::{ack_switches, checks, churn, commits, creations, damage, elections, prefixes, producer};
 
-/// How long load and faults last.
+/// Minimum duration of the workload, and the period in which random faults start.
 pub const LENGTH: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Name of a topic whose closed segments go to the slow store. Replicas hold different parts of it.
+/// Name of the topic that uses tiered storage. Its replicas have different local log start offsets.
 pub const IN_TIER: &str = "in-tier";
 
-/// A topic of a run.
+/// A topic that the scenario creates.
 #[derive(Clone, Debug)]
 pub struct Topic {
     pub name: String,
@@ -44,106 +45,107 @@ impl Topic {
     }
 }
 
-/// Something that goes wrong.
+/// A fault to inject. A `usize` is the index of a broker or controller.
 #[derive(Clone, Debug)]
 pub enum Fault {
     Kill(usize),
-    /// Only if every replica is in sync then; else it is killed.
+    /// Cuts the broker's power if every replica is in sync, and otherwise only kills its process.
     LosePower(usize),
     StopCleanly(usize),
     KillEverything,
     KillController(usize),
     KillActiveController,
     ControllerLosesPower(usize),
-    /// The other controllers do not hear it, brokers do.
+    /// Partitions the active controller from the other controllers, but not from the brokers.
     CutOffActiveController,
-    /// Stops where it stands and goes on later, as if nothing had been.
+    /// Freezes the broker's process, like `SIGSTOP`.
     Pause(usize),
     Cut(Side, Side),
     CutOneWay(Side, Side),
     Delay(Side, Side, Range<Duration>),
     BucketDown,
     BucketDownFor(usize),
-    /// So many objects of the broker's running stream, from the next on, cannot be found.
+    /// Makes this many of the broker's next WAL objects appear missing.
     HideNext(usize, u64),
     LosePutReplies(u32),
     Conflicts(u32),
     SlowDowns(u32),
     ShortGets(u32),
-    /// So many of 1000 GETs come back with a turned bit.
+    /// Flips a bit in this many of every 1,000 GET responses.
     TurnGets(u32),
-    /// So many of 1000 sends from one broker to another come with a turned bit, if they hold a batch. Kafka's protocol has sums for
-    /// batches alone, so nothing else is turned.
+    /// Flips a bit in a record batch in this many of every 1,000 sends from one broker to another. Other bytes are left
+    /// intact, because the Kafka protocol has checksums only for batches.
     TurnBatches(usize, usize, u64),
     SlowBucket(Duration),
     SlowDisk(usize, Duration),
-    /// The broker's next write of a log, or its next sync, fails.
+    /// Fails the broker's next write to a log segment.
     FailWrite(usize),
     FailSync(usize),
     ClockJump(Side, i64),
     ClockDrift(Side, i64),
 }
 
-/// A machine of a run.
+/// A machine that a network or clock fault affects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Side {
     Broker(usize),
-    /// The first.
+    /// The first controller.
     Controller,
     Clients,
 }
 
-/// A step of the timeline.
+/// An event on the timeline of a scenario.
 #[derive(Clone, Debug)]
 pub enum Step {
     Happens(Fault),
     Ends(Fault),
-    /// One broker that does not run is started; the others wait for the end of what stopped them.
+    /// Starts one broker if it is down. Other brokers stay down until their fault is healed.
     Starts(usize),
-    /// A setting of the first topic is changed.
+    /// Sets a config of the first topic.
     Alters(&'static str, &'static str),
-    /// What follows waits until a batch of the first topic takes this step, of a partition that this broker leads.
+    /// Delays the following steps until a batch of the first topic reaches this step of the write path, on a partition
+    /// that this broker leads.
     Meets(PathStep, usize),
 }
 
-/// A run.
+/// The complete description of a run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
     pub shape: Shape,
     pub topics: Vec<Topic>,
-    /// A topic is deleted and created again all the time; whether through the bucket.
+    /// If set, a topic is repeatedly deleted and recreated. The value is its `remote.wal.storage.enable`.
     pub churn: Option<bool>,
-    /// A group commits offsets all the time.
+    /// Whether a group commits offsets continuously.
     pub commits: bool,
-    /// A client sends damaged batches all the time.
+    /// Whether a client sends corrupt batches continuously.
     pub damages: bool,
-    /// Preferred replicas are elected all the time.
+    /// Whether preferred leader elections are triggered continuously.
     pub elects: bool,
-    /// `remote.wal.ack` of this topic is changed all the time.
+    /// The topic whose `remote.wal.ack` is toggled continuously.
     pub switches: Option<String>,
-    /// Leaders change by planned moves alone: acks=1 loses nothing either (DESIGN 13.5).
+    /// Whether all leader changes are planned transfers. If so, acks=1 must not lose records either.
     pub is_planned: bool,
     pub steps: Vec<(Duration, Step)>,
 }
 
-/// Runs the scenario of a seed to its end and checks everything. Gives the trace's hash.
+/// Runs and checks the random scenario of `seed`. Returns the trace hash.
 pub fn run(seed: u64) -> u64 {
     run_with(seed, &Scenario::draw(&mut Random::seeded(seed).fork()), Run::begin_load)
 }
 
-/// The same, and one more topic whose segments come and go.
+/// Like [`run`], with an additional topic that uses tiered storage.
 pub fn run_tiered(seed: u64) -> u64 {
     let mut random = Random::seeded(seed).fork();
     let scenario = Scenario::draw(&mut random).with_tier(&mut random);
     run_with(seed, &scenario, Run::begin_load)
 }
 
-/// Runs any scenario under a seed.
+/// Runs and checks `scenario`. Returns the trace hash.
 pub fn run_with(seed: u64, scenario: &Scenario, begin_load: impl FnOnce(&mut Run)) -> u64 {
     run_to_rest(seed, scenario, begin_load).cluster.world.trace_hash()
 }
 
-/// The same, and gives what still runs.
+/// Like [`run_with`], but returns the run with its cluster still up.
 pub fn run_to_rest(seed: u64, scenario: &Scenario, begin_load: impl FnOnce(&mut Run)) -> Run {
     let cluster = Cluster::started(seed, &scenario.shape);
     let mut run = Run { cluster, history: History::new(), consumers: Vec::new(), places: Vec::new() };
@@ -192,7 +194,7 @@ pub fn run_to_rest(seed: u64, scenario: &Scenario, begin_load: impl FnOnce(&mut 
     run
 }
 
-/// A run as it stands.
+/// The state of a running scenario.
 pub struct Run {
     pub cluster: Cluster,
     pub history: Rc<History>,
@@ -212,38 +214,38 @@ impl Run {
                 kafka.create_topic(&topic.name, topic.partitions, topic.replicas, &configs).await;
             }
         });
-        created.expect("topics are created");
+        created.expect("topic creation timed out");
         for topic in topics {
             self.places.extend((0..topic.partitions).map(|partition| (topic.name.clone(), partition)));
         }
     }
 
-    /// Disks are looked at when something is acknowledged for good.
+    /// Installs the checker that inspects the disks after each durable acknowledgement.
     fn call_witness(&self, topics: &[Topic]) {
-        // What is acknowledged may have left the disks for the slow store when the answer comes.
+        // Skip the tiered topic, because its records may have left the disks by the time the response arrives.
         let required = topics.iter().filter(|topic| topic.name != IN_TIER).map(|topic| {
             let configs = topic.configs.iter();
             let set = configs.rev().find(|(name, _)| *name == "min.insync.replicas").map(|(_, value)| value.parse());
-            let wanted: usize = set.map_or(1, |value| value.expect("a number"));
-            // The bucket confirms, and what the leader serves is on its disk.
+            let wanted: usize = set.map_or(1, |value| value.expect("value should be a number"));
+            // With object acks, only the leader must have the record on its disk.
             let wanted = if topic.is_confirmed_by_objects() { 1 } else { wanted };
-            (topic.name.clone(), wanted.min(usize::try_from(topic.replicas).expect("a few")))
+            (topic.name.clone(), wanted.min(usize::try_from(topic.replicas).expect("value fits the target type")))
         });
         let machines = self.cluster.replica_disks();
         self.history.witness.replace(Some(Witness::new(machines, required.collect())));
     }
 
-    /// The bucket is looked at when it has confirmed something.
+    /// Installs the checker that inspects the remote WAL after each acknowledgement.
     fn look_into_bucket(&self, scenario: &Scenario) {
         let is_sure = |topic: &&Topic| {
-            // Replicas may have confirmed the one, and the slow store have taken the other when the answer comes.
+            // Skip topics whose records may have been acknowledged by replicas, or tiered before the response arrives.
             topic.is_confirmed_by_objects() && scenario.switches.as_ref() != Some(&topic.name) && topic.name != IN_TIER
         };
         let topics = scenario.topics.iter().filter(is_sure).map(|topic| topic.name.clone());
         self.history.confirmed.replace(Some(Confirmed::new(&self.cluster, topics.collect())));
     }
 
-    /// Disks are looked at all the time.
+    /// Installs the checker that compares the replicas' logs, and runs it periodically.
     fn watch_prefixes(&self, topics: &[Topic]) {
         let disks = self.cluster.brokers.iter().map(|node| (node.id, node.machine.clone())).collect();
         let lasting = topics.iter().map(|topic| topic.name.clone()).collect();
@@ -306,7 +308,7 @@ impl Run {
     fn begin_damages(&self) {
         let kafka = Kafka::new("damaging", &self.cluster.hosts());
         let random = self.cluster.world.random().fork();
-        let told = |code| assert_ne!(code, ErrorCode::None, "a damaged batch was taken");
+        let told = |code| assert_ne!(code, ErrorCode::None, "a corrupt batch was accepted");
         let running = damage::send_damaged(kafka, self.history.clone(), self.places[0].clone(), random, told);
         self.cluster.spawn_awaited(&self.history, running);
     }
@@ -335,10 +337,10 @@ impl Run {
         self.cluster.spawn_awaited(&self.history, creations::run(kafka, self.history.clone(), random));
     }
 
-    /// A broker's process ends, or its machine does.
+    /// Notifies the prefix checker that a broker's process exits or its machine loses power.
     fn ends(&self, number: usize, crash: Crash) {
         let id = self.cluster.brokers[number].id;
-        // Time may have passed since the step began.
+        // Check first, because time may have passed since the step began.
         self.history.look_at_disks();
         if let Some(prefixes) = &*self.history.prefixes.borrow() {
             match crash {
@@ -375,7 +377,8 @@ impl Run {
             Fault::LosePower(number) => {
                 let all_in_sync = checks::all_in_sync(cluster, &self.places);
                 let crash = if all_in_sync { Crash::PowerLoss } else { Crash::Kill };
-                // What its disk has lost the others hold: what an answer under way tells of cannot be counted any more.
+                // The disk loses data that the other replicas still have, so counting disks is no longer valid for
+                // responses in flight.
                 self.history.witness.take();
                 self.crash(*number, crash);
             }
@@ -439,7 +442,7 @@ impl Run {
                 cluster.brokers[*number].machine.disk().fail_writes(Failing::next().on(".log"));
             }
             Fault::FailSync(number) => {
-                // The disk gives up what it held.
+                // A failed sync may discard written data, so counting disks is no longer valid.
                 self.history.witness.take();
                 cluster.brokers[*number].machine.disk().fail_syncs(Failing::next().on(FOLDER));
             }
@@ -495,7 +498,7 @@ impl Run {
         }
     }
 
-    /// The names that the broker's next objects will have.
+    /// Makes the broker's next `count` WAL objects appear missing.
     fn hide_next(&self, number: usize, count: u64) {
         let Some((stream, sequence)) = self.cluster.last_object(number) else { return };
         for bucket in &self.cluster.buckets {

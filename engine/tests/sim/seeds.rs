@@ -1,11 +1,20 @@
-//! Random scenarios, one per seed; every fourth seed is a field of the failover matrix, every eighth has a tiered topic.
+//! Random scenarios, one per seed. Every fourth seed runs a case of the failover matrix, and every eighth adds a tiered
+//! topic.
 //!
-//! Which seeds, and how many, the environment says (`sakia_io::sim::run_seeds`): `SAKIA_SIM_SEED` runs one with everything that happens in it.
+//! `SAKIA_SIM_SEEDS` sets the number of seeds (default 50) and `SAKIA_SIM_START` the first one (default 1). No other
+//! test reads these two variables. `SAKIA_SIM_SEED` replays a single seed with logging enabled.
 
 use sakia_io::sim::{number, run_seeds};
 
 use crate::{matrix, scenario};
 
+/// Seeds that run in addition to the configured range. Add every seed that exposes a bug.
+///
+/// The initial entries did not expose a bug. They cover each kind of scenario once: random faults (1), the failover
+/// matrix (4) and tiered storage (6).
+const REGRESSION_SEEDS: &[u64] = &[1, 4, 6];
+
+/// Runs the scenario that `seed` selects and returns the hash of its trace.
 fn run(seed: u64) -> u64 {
     match seed % 8 {
         0 | 4 => matrix::run(seed),
@@ -15,18 +24,28 @@ fn run(seed: u64) -> u64 {
 }
 
 #[test]
-#[expect(clippy::print_stderr, reason = "whoever runs one seed wants to see whether it runs the same way")]
-fn no_seed_loses_doubles_or_reorders_a_record() {
-    run_seeds(50, |seed| {
+#[expect(clippy::print_stderr, reason = "the trace hash shows whether a replay is identical")]
+fn random_scenarios_never_lose_duplicate_or_reorder_records() {
+    if let Some(seed) = number("SAKIA_SIM_SEED") {
         let hash = run(seed);
-        if number("SAKIA_SIM_SEED").is_some() {
-            eprintln!("seed {seed} ended well; hash of its trace {hash:016x}");
+        eprintln!("seed {seed} passed with trace hash {hash:016x}");
+        return;
+    }
+    let first = number("SAKIA_SIM_START").unwrap_or(1);
+    let seeds = first..=first + number("SAKIA_SIM_SEEDS").unwrap_or(50) - 1;
+    let check = |seed: u64| {
+        run(seed);
+    };
+    for &seed in REGRESSION_SEEDS {
+        if !seeds.contains(&seed) {
+            run_seeds(seed..=seed, check);
         }
-    });
+    }
+    run_seeds(seeds, check);
 }
 
 #[test]
-fn the_same_seed_runs_the_same_way_twice() {
+fn same_seed_produces_same_trace() {
     let first: Vec<u64> = (1..8).map(run).collect();
     let again: Vec<u64> = (1..8).map(run).collect();
     assert_eq!(first, again);

@@ -1,7 +1,8 @@
-//! Scenarios that are not drawn from a seed as a whole: topics, load and faults are chosen, only small things are drawn.
+//! Builds hand-written scenarios. The test chooses the topic, workload and faults, and the seed only varies details
+//! such as timing.
 //!
-//! For what a seed would meet too seldom: `planted` steers towards the place of a mistake, `clocks` and `damage` towards one
-//! kind of fault.
+//! Use this for situations that random scenarios reach too rarely. For example, `planted` targets the code path of a
+//! mutation, and `clocks` and `corruption` target one kind of fault.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -17,14 +18,14 @@ use crate::path_steps::PathStep;
 use crate::producer::{self, Writing};
 use crate::scenario::{self, Fault, IN_TIER, Run, Scenario, Step, Topic};
 
-/// What is written to each partition.
+/// The workload on each partition.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// Writers with acks=all that begin at once.
+    /// Number of acks=all producers that start immediately.
     pub writers: usize,
-    /// Writers with acks=1: they go on at a leader that cannot commit.
+    /// Number of acks=1 producers. They keep writing to a leader that cannot commit.
     pub leader_writers: usize,
-    /// When one more begins, with what the cluster says then.
+    /// Start time of an additional acks=all producer, which fetches fresh metadata at that point.
     pub late_writer: Option<Duration>,
     pub pause: Range<Duration>,
     pub value_bytes: Range<u64>,
@@ -45,14 +46,14 @@ impl Default for Load {
     }
 }
 
-/// A scenario and its load.
+/// A scenario under construction, with its workload.
 pub struct Steered {
     scenario: Scenario,
     load: Load,
 }
 
 impl Steered {
-    /// Brokers that hold a topic of two partitions, each on so many replicas, all of them needed for acks=all if `required` says.
+    /// Creates a scenario with one topic that has one partition per broker and a replica on every broker.
     pub fn new(brokers: usize, required: Required) -> Self {
         let min_insync = match required {
             Required::One => "1",
@@ -60,8 +61,8 @@ impl Steered {
         };
         let topic = Topic {
             name: "steered".to_owned(),
-            partitions: i32::try_from(brokers).expect("a few"),
-            replicas: i16::try_from(brokers).expect("a few"),
+            partitions: i32::try_from(brokers).expect("value fits the target type"),
+            replicas: i16::try_from(brokers).expect("value fits the target type"),
             configs: vec![("min.insync.replicas", min_insync.to_owned())],
         };
         let shape = Shape { brokers, ..Shape::default() };
@@ -91,7 +92,7 @@ impl Steered {
         self
     }
 
-    /// One more broker, behind the others and in a zone of its own, with a consumer of each partition there.
+    /// Adds a read replica in its own zone, and a consumer in that zone for each partition.
     pub fn read_replica(mut self) -> Self {
         self.scenario.shape.read_replicas = 1;
         self
@@ -107,19 +108,20 @@ impl Steered {
         self
     }
 
-    /// Leaders change by planned moves alone, again and again: the controller and an administrator want preferred replicas to lead.
+    /// Declares that all leader changes are planned, and triggers frequent preferred leader elections, both automatic
+    /// and manual.
     pub fn planned(mut self) -> Self {
         (self.scenario.elects, self.scenario.is_planned) = (true, true);
         self.setting("leader.imbalance.check.interval.seconds", "1")
     }
 
-    /// `remote.wal.ack` is changed all the time.
+    /// Toggles `remote.wal.ack` continuously.
     pub fn switched(mut self) -> Self {
         self.scenario.switches = Some(self.scenario.topics[0].name.clone());
         self
     }
 
-    /// Closed segments go to the slow store: the bucket that confirms need not hold them any more.
+    /// Enables tiered storage, which allows WAL objects to be deleted under `remote.wal.ack=object`.
     pub fn tiered(mut self) -> Self {
         self.scenario.topics[0].name = IN_TIER.to_owned();
         let with_tier = TIER.into_iter().fold(self, |steered, (name, value)| steered.setting(name, value));
@@ -130,7 +132,7 @@ impl Steered {
         self.scenario.topics[0].is_confirmed_by_objects()
     }
 
-    /// Of the topic.
+    /// Sets a topic config.
     pub fn config(mut self, name: &'static str, value: &str) -> Self {
         self.scenario.topics[0].configs.push((name, value.to_owned()));
         self
@@ -141,15 +143,15 @@ impl Steered {
         self
     }
 
-    /// At a time from the start of the load.
+    /// Schedules `step` at `ms` milliseconds after the workload starts.
     pub fn at(mut self, ms: u64, step: Step) -> Self {
         self.scenario.steps.push((Duration::from_millis(ms), step));
         self
     }
 
-    /// What happens first waits for a batch of this leader to take this step.
+    /// Delays the first scheduled step until a batch of this leader reaches `step`.
     pub fn meeting(mut self, step: PathStep, leader: usize) -> Self {
-        let first = self.scenario.steps.iter().map(|(at, _)| *at).min().expect("something happens");
+        let first = self.scenario.steps.iter().map(|(at, _)| *at).min().expect("a step should be scheduled first");
         self.scenario.steps.insert(0, (first, Step::Meets(step, leader)));
         self
     }
@@ -158,12 +160,12 @@ impl Steered {
         self.at(ms.start, Step::Happens(fault.clone())).at(ms.end, Step::Ends(fault.clone()))
     }
 
-    /// Runs it and checks everything. Gives the trace's hash.
+    /// Runs and checks the scenario. Returns the trace hash.
     pub fn run(self, seed: u64) -> u64 {
         self.run_beside(seed, |_| {})
     }
 
-    /// As `run`, with something else between the beginning of the load and the first step.
+    /// Like [`Self::run`], but calls `other` after the workload has started and before the first step.
     pub fn run_beside(mut self, seed: u64, other: impl FnOnce(&mut Run)) -> u64 {
         self.scenario.steps.sort_by_key(|(at, _)| *at);
         scenario::run_with(seed, &self.scenario, |run| {
@@ -173,7 +175,7 @@ impl Steered {
     }
 }
 
-/// How many replicas acks=all needs.
+/// The topic's `min.insync.replicas`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Required {
     One,

@@ -20,7 +20,7 @@ const MINUTE: Duration = Duration::from_mins(1);
 /// `remote.wal.ack=object`. Returns once segments have been tiered.
 fn start_with_object_acks(seed: u64, brokers: &'static str) -> Rig {
     let settings = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", brokers)];
-    let brokers = brokers.parse().expect("a number");
+    let brokers = brokers.parse().expect("value should be a number");
     let rig = Rig::on_some(seed, (brokers, 1), &[("remote.wal.ack", "object")], &settings);
     rig.wait_for_local_start(100);
     rig

@@ -1,5 +1,5 @@
-//! What a run says: nothing, or with `SAKIA_SIM_SEED` or `SAKIA_SIM_TRACE` set every line of every process, with the
-//! virtual time and the machine's shard in front. A test may look at what is told of trouble.
+//! Log output of a simulation. It is off by default. With `SAKIA_SIM_SEED` or `SAKIA_SIM_TRACE` set, the messages of
+//! all processes are printed with the virtual time and shard name. Tests can also capture warnings and errors.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, Once};
@@ -11,7 +11,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
-/// Virtual time and shard, where there are any.
+/// Formats the virtual time and the shard name, if the message comes from a shard.
 struct VirtualTime;
 
 impl FormatTime for VirtualTime {
@@ -22,12 +22,12 @@ impl FormatTime for VirtualTime {
     }
 }
 
-/// Whether a person follows this run.
+/// Returns whether log output is enabled.
 pub fn is_on() -> bool {
     std::env::var_os("SAKIA_SIM_SEED").is_some() || std::env::var_os("SAKIA_SIM_TRACE").is_some()
 }
 
-/// Lets the processes' lines through, if they are wanted.
+/// Installs the global log subscriber if log output is enabled.
 pub fn begin() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -44,7 +44,7 @@ pub fn begin() {
     });
 }
 
-/// Keeps warnings and errors.
+/// A subscriber that collects warnings and errors.
 #[derive(Clone, Default)]
 struct Lines(Arc<Mutex<Vec<(Level, String)>>>);
 
@@ -64,7 +64,7 @@ impl Subscriber for Lines {
     fn event(&self, event: &Event<'_>) {
         let mut text = Text::default();
         event.record(&mut text);
-        self.0.lock().expect("nobody panics with it").push((*event.metadata().level(), text.0));
+        self.0.lock().expect("lock is not poisoned").push((*event.metadata().level(), text.0));
     }
 
     fn enter(&self, _: &Id) {}
@@ -86,10 +86,10 @@ impl Visit for Text {
     }
 }
 
-/// Warnings and errors of all processes while something runs.
+/// Calls `run` and returns the warnings and errors that any process logged meanwhile.
 pub fn told_while(run: impl FnOnce()) -> Vec<(Level, String)> {
     let lines = Lines::default();
     tracing::subscriber::with_default(lines.clone(), run);
-    let mut told = lines.0.lock().expect("nobody panics with it");
+    let mut told = lines.0.lock().expect("lock is not poisoned");
     std::mem::take(&mut *told)
 }

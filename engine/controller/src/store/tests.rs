@@ -256,7 +256,7 @@ fn confirm(history: &RefCell<History>, through: usize) {
 
 #[test]
 fn crash_recovery_yields_prefix_with_all_acknowledged_records() {
-    run_seeds(40, |seed| {
+    run_seeds(1..=40, |seed| {
         let world = World::new(seed);
         let machine = world.machine("controller");
         let mut random = world.random();

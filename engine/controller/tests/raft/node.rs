@@ -412,7 +412,7 @@ fn crash_run(seed: u64) -> u64 {
 
 #[test]
 fn crashes_lose_no_acknowledged_command() {
-    run_seeds(8, |seed| {
+    run_seeds(1..=8, |seed| {
         crash_run(seed);
     });
 }

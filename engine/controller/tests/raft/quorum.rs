@@ -451,7 +451,7 @@ fn fault_run(seed: u64) -> u64 {
 
 #[test]
 fn random_faults_lose_no_acknowledged_command() {
-    run_seeds(20, |seed| {
+    run_seeds(1..=20, |seed| {
         fault_run(seed);
     });
 }

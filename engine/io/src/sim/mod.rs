@@ -28,5 +28,5 @@ pub use controls::{ClockControl, DiskControl, NetworkControl};
 pub use disk::Failing;
 pub use network::Alter;
 pub use random::Random;
-pub use seeds::{number, run_seeds};
+pub use seeds::{number, run_seeds, sample_seeds};
 pub use world::{Client, Crash, Machine, Stalled, World};

@@ -2,12 +2,12 @@
 //!
 //! | Variable | Effect |
 //! | --- | --- |
-//! | `SAKIA_SIM_SEEDS` | Overrides the number of seeds. |
-//! | `SAKIA_SIM_START` | Sets the first seed (default 1). |
-//! | `SAKIA_SIM_SEED` | Runs only this seed. |
-//! | `SAKIA_SIM_ALL=1` | Continues after a failure. |
+//! | `SAKIA_SIM_SEED` | [`run_seeds`] runs only this seed. |
+//! | `SAKIA_SIM_ALL=1` | [`run_seeds`] continues after a failure. |
+//! | `SAKIA_SIM_SAMPLE=N` | [`sample_seeds`] selects one seed of its range. |
 
 use std::num::NonZero;
+use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,20 +20,33 @@ pub fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")))
 }
 
-/// Calls `run` with `count` seeds, unless the environment overrides them. Panics with the list of seeds that failed.
-pub fn run_seeds(count: u64, run: impl Fn(u64) + Sync) {
+/// Returns all of `seeds`, or only the seed at position N modulo their count if `SAKIA_SIM_SAMPLE=N` is set.
+///
+/// This keeps the test gate short. Use it only for loops whose iterations are independent of each other.
+#[must_use]
+pub fn sample_seeds(seeds: RangeInclusive<u64>) -> RangeInclusive<u64> {
+    match number("SAKIA_SIM_SAMPLE") {
+        Some(position) if !seeds.is_empty() => {
+            let seed = seeds.start() + position % (seeds.end() - seeds.start() + 1);
+            seed..=seed
+        }
+        _ => seeds,
+    }
+}
+
+/// Calls `run` with each of `seeds`, or only with `SAKIA_SIM_SEED` if that is set. Panics with the seeds that failed.
+pub fn run_seeds(seeds: RangeInclusive<u64>, run: impl Fn(u64) + Sync) {
     if let Some(seed) = number("SAKIA_SIM_SEED") {
         return run(seed);
     }
-    let start = number("SAKIA_SIM_START").unwrap_or(1);
-    let end = start + number("SAKIA_SIM_SEEDS").unwrap_or(count);
+    let (first, last) = seeds.into_inner();
     let goes_on = std::env::var_os("SAKIA_SIM_ALL").is_some();
-    let next = AtomicU64::new(start);
+    let next = AtomicU64::new(first);
     let failed = Mutex::new(Vec::new());
     let work = || {
         while goes_on || failed.lock().expect("lock is not held while a seed runs").is_empty() {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= end {
+            if seed > last {
                 break;
             }
             if catch_unwind(AssertUnwindSafe(|| run(seed))).is_err() {
