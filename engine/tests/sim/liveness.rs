@@ -1,6 +1,7 @@
-//! What must go on: load, whatever the bucket does, and the way back to references once it works (R10, R12).
+//! Liveness: producers make progress under any bucket fault, and replication returns to the remote WAL once the bucket
+//! recovers (R10, R12).
 //!
-//! Every claim is a figure: of the metrics that brokers show, of the metadata that they give, of virtual time.
+//! The assertions use only broker metrics, metadata and virtual time.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,12 +28,12 @@ use crate::{checks, producer};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);
-/// `replica.lag.time.max.ms` of the simulator's clusters.
+/// The `replica.lag.time.max.ms` of simulated clusters.
 const LAG_MAX: Duration = Duration::from_millis(1500);
-/// Longer than the fallback delay, an attempt's timeout and the longest rest of an open breaker together.
+/// Exceeds the sum of the fallback delay, a request timeout and the circuit breaker's longest backoff.
 const FINDS_BACK_WITHIN: Duration = Duration::from_secs(10);
 
-/// A cluster of two brokers with one topic. Each broker leads a partition that is written with acks=all and one with acks=1.
+/// Two brokers and one topic. Each broker leads one partition written with acks=all and one written with acks=1.
 struct Rig {
     cluster: Cluster,
     history: Rc<History>,
@@ -52,7 +53,7 @@ impl Rig {
             let kafka = Kafka::new("admin", &hosts);
             kafka.create_topic("steady", 4, 2, &[("min.insync.replicas", "2")]).await;
         });
-        created.expect("a topic is created");
+        created.expect("topic creation timed out");
         let places: Vec<Place> = (0..4).map(|partition| ("steady".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &places);
         let history = History::new();
@@ -61,7 +62,7 @@ impl Rig {
         Self { cluster, history, consumers: Vec::new(), places }
     }
 
-    /// A writer on each partition.
+    /// Starts a producer and a consumer on each partition.
     fn write(&mut self, pause_ms: std::ops::Range<u64>) {
         let mut random = self.cluster.world.random();
         let hosts = self.cluster.hosts();
@@ -86,12 +87,12 @@ impl Rig {
         self.cluster.world.run_for(duration);
     }
 
-    /// Records acknowledged of each partition.
+    /// Returns the number of acknowledged records per partition.
     fn acknowledged(&self) -> Vec<usize> {
         self.places.iter().map(|place| self.history.with(place, |partition| partition.acknowledged)).collect()
     }
 
-    /// Record bytes sent to replicas.
+    /// Returns the record bytes sent by direct replication.
     fn bytes_out(&self) -> u64 {
         self.cluster.metric("kafka_server_brokertopicmetrics_replicationbytesout_total", "steady")
     }
@@ -112,18 +113,18 @@ impl Rig {
         self.cluster.metric("kafka_server_replicamanager_underreplicatedpartitions", "")
     }
 
-    /// Lets time pass and looks every 50 ms whether an ISR lacks a member.
+    /// Runs for `duration` and asserts every 50 ms that all ISRs are complete.
     fn run_in_sync(&self, duration: Duration) {
         let end = self.cluster.world.now() + duration;
         while self.cluster.world.now() < end {
             self.run_for(Duration::from_millis(50));
             let at = self.cluster.world.now().as_duration();
-            assert_eq!(self.under_replicated(), 0, "an ISR lacks a replica at {at:?}");
-            assert_eq!(self.shrinks(), 0, "an ISR was to shrink at {at:?}");
+            assert_eq!(self.under_replicated(), 0, "a partition is under-replicated at {at:?}");
+            assert_eq!(self.shrinks(), 0, "an ISR shrank by {at:?}");
         }
     }
 
-    /// Lets time pass; in every second something is acknowledged on every partition.
+    /// Runs for `seconds` and asserts that every partition acknowledges records in every second.
     fn run_acknowledged(&self, seconds: u32) {
         for _ in 0..seconds {
             let before = self.acknowledged();
@@ -132,37 +133,37 @@ impl Rig {
             let at = self.cluster.world.now().as_duration();
             assert!(
                 all_grew(&before, &after),
-                "the second before {at:?} acknowledged nothing somewhere: {before:?}, {after:?}"
+                "a partition made no progress in the second before {at:?}: {before:?}, {after:?}"
             );
         }
     }
 
-    /// Replication goes by reference: two seconds of load send no record bytes.
+    /// Runs for two seconds and asserts that replication uses only the remote WAL.
     fn is_by_reference(&self) {
         let (bytes, references, before) = (self.bytes_out(), self.references_out(), self.acknowledged());
         self.run_for(SECOND * 2);
-        assert_eq!(self.bytes_out() - bytes, 0, "record bytes go to replicas");
-        assert!(self.references_out() > references, "no reference goes out");
-        assert!(all_grew(&before, &self.acknowledged()), "something is not written");
+        assert_eq!(self.bytes_out() - bytes, 0, "records were replicated directly");
+        assert!(self.references_out() > references, "no object references were sent");
+        assert!(all_grew(&before, &self.acknowledged()), "a partition made no progress");
         let fallen_back = self.cluster.metric("sakia_wal_fallback_partitions", "");
-        assert_eq!(fallen_back, 0, "partitions are replicated by bytes");
+        assert_eq!(fallen_back, 0, "partitions are still in fallback");
     }
 
-    /// Numbers of the buckets that hold objects of a broker's last process.
+    /// Returns the indexes of the buckets that hold the broker's latest WAL stream.
     fn buckets_of(&self, broker: usize) -> Vec<usize> {
-        let (stream, _) = self.cluster.last_object(broker).expect("it wrote something");
+        let (stream, _) = self.cluster.last_object(broker).expect("broker should have uploaded a WAL object");
         let holds = |bucket: &SimulatedBucket| bucket.keys().iter().any(|key| key.as_str().starts_with(&stream));
         let numbered = self.cluster.buckets.iter().enumerate();
         numbered.filter(|(_, bucket)| holds(bucket)).map(|(number, _)| number).collect()
     }
 
-    /// What a broker has asked the bucket for so far.
+    /// Returns the number of requests that the broker has sent to the bucket.
     fn asked(&self, broker: usize) -> u64 {
         let name = self.cluster.brokers[broker].machine.name();
         Verb::ALL.into_iter().map(|verb| self.cluster.bucket.requests(&name, verb).sent).sum()
     }
 
-    /// Lets clients finish, and checks everything.
+    /// Stops the clients and runs the final checks.
     fn finish(mut self) {
         checks::finish(&mut self.cluster, &self.history, &self.consumers);
     }
@@ -183,12 +184,12 @@ fn steady_load_keeps_every_replica_in_sync() {
     rig.finish();
 }
 
-/// PUTs that the bucket answers in ten seconds under load. All of it is replicated by reference.
+/// Returns the number of PUTs in ten seconds under load, and asserts that no partition is in fallback.
 fn puts_under(settings: Vec<(&'static str, String)>) -> u64 {
     const SECONDS: u32 = 10;
     let mut rig = Rig::with(17, settings);
     rig.write(1..4);
-    // A budget is known after five seconds.
+    // The rate limit for a budget takes effect after five seconds.
     rig.run_in_sync(SECOND * 6);
     let before = rig.cluster.bucket.ledger().attempts(Verb::Put);
     rig.run_in_sync(SECOND * SECONDS);
@@ -200,38 +201,47 @@ fn puts_under(settings: Vec<(&'static str, String)>) -> u64 {
 }
 
 #[test]
-fn puts_stay_below_their_ceiling_and_replication_by_reference() {
+fn put_rate_limit_is_respected_without_fallback() {
     let free = puts_under(Vec::new());
-    assert!(free > 1000, "without a ceiling two brokers put {free} objects");
+    assert!(free > 1000, "two brokers uploaded only {free} objects without a limit");
     let held = puts_under(vec![("remote.wal.put.rate.max", "20".to_owned())]);
-    assert!((350..=402).contains(&held), "two brokers put {held} objects in ten seconds, 20 a second each");
-    // Twenty PUTs a second are 58.58 dollars a month.
+    assert!(
+        (350..=402).contains(&held),
+        "two brokers uploaded {held} objects in ten seconds with a limit of 20 per second each"
+    );
+    // Twenty PUTs per second cost 58.58 USD per month.
     let paid = puts_under(vec![("remote.wal.monthly.budget.usd", "58.58".to_owned())]);
-    assert!((200..=402).contains(&paid), "the budget left {paid} objects");
+    assert!((200..=402).contains(&paid), "{paid} objects were uploaded under the budget");
 }
 
-/// Rule: R12.
+/// Covers R12.
 #[test]
-fn a_ceiling_out_of_reach_holds_each_object_back_for_a_quarter_of_the_fallback_delay_and_is_told() {
+fn put_rate_limit_delays_objects_by_at_most_a_quarter_of_fallback_delay() {
     let mut rig = Rig::with(46, vec![("remote.wal.put.rate.max", "1".to_owned())]);
     rig.write(1..4);
     rig.run_in_sync(SECOND * 2);
     let before = rig.cluster.bucket.ledger().attempts(Verb::Put);
     rig.run_in_sync(SECOND * 10);
     let puts = rig.cluster.bucket.ledger().attempts(Verb::Put) - before;
-    assert!((150..=205).contains(&puts), "two brokers put {puts} objects in ten seconds, one in 100 ms each");
-    assert!(rig.cluster.metric("sakia_wal_puts_above_ceiling_total", "") > 100, "nobody is told");
+    assert!(
+        (150..=205).contains(&puts),
+        "two brokers uploaded {puts} objects in ten seconds; expected one per 100 ms each"
+    );
+    assert!(
+        rig.cluster.metric("PUTs above the limit should be counted", "") > 100,
+        "PUTs above the limit should be counted"
+    );
     rig.is_by_reference();
     rig.finish();
 }
 
-/// How often partitions fell back to record bytes in ten seconds in which some requests stalled for longer than followers wait; and how many
-/// puts and gets were sent twice.
+/// Stalls some requests beyond the fallback delay for ten seconds. Returns the number of fallbacks, and the numbers of
+/// hedged PUTs and GETs.
 fn fallbacks_under_stalls(hedged_percent: &str) -> (u64, [u64; 2]) {
     let hedges = ["remote.wal.put.hedge.max.percent", "remote.wal.get.hedge.max.percent"];
     let mut rig = Rig::with(45, hedges.map(|name| (name, hedged_percent.to_owned())).into());
     rig.write(1..4);
-    // How long requests usually take is known after some dozens.
+    // Hedging needs a few dozen requests to estimate the normal latency.
     rig.run_for(SECOND * 3);
     let before = rig.fallbacks("");
     rig.cluster.bucket.change_faults(|faults| faults.stalls_per_mille = 5);
@@ -242,19 +252,19 @@ fn fallbacks_under_stalls(hedged_percent: &str) -> (u64, [u64; 2]) {
     (fallbacks, twice)
 }
 
-/// Rule: R13.
+/// Covers R13.
 #[test]
-fn requests_that_stall_are_sent_again_before_followers_have_to_fall_back() {
+fn hedging_of_stalled_requests_avoids_fallbacks() {
     let (alone, twice) = fallbacks_under_stalls("0");
-    assert_eq!(twice, [0; 2], "nothing is sent twice where that is not wanted");
-    assert!(alone >= 5, "only {alone} fallbacks: nothing has stalled");
+    assert_eq!(twice, [0; 2], "no request should be hedged when hedging is disabled");
+    assert!(alone >= 5, "stalls caused only {alone} fallbacks");
     let (hedged, twice) = fallbacks_under_stalls("50");
-    assert!(twice.iter().all(|count| *count > 0), "{twice:?} puts and gets were sent twice");
-    assert!(hedged * 3 < alone, "{hedged} fallbacks, and {alone} without second requests");
+    assert!(twice.iter().all(|count| *count > 0), "both PUTs and GETs should be hedged: {twice:?}");
+    assert!(hedged * 3 < alone, "{hedged} fallbacks with hedging, {alone} without");
 }
 
 #[test]
-fn followers_read_slices_that_are_compressed_in_the_bucket_alone() {
+fn followers_read_compressed_slices() {
     let mut rig = Rig::with(18, vec![("remote.wal.compression.type", "zstd".to_owned())]);
     let mut random = rig.cluster.world.random();
     let hosts = rig.cluster.hosts();
@@ -271,49 +281,49 @@ fn followers_read_slices_that_are_compressed_in_the_bucket_alone() {
     let objects = rig.cluster.objects().into_iter().filter_map(|key| rig.cluster.bucket.object(&key));
     let (mut stored, mut raw) = (0, 0);
     for object in objects {
-        let head = read_head(&object).expect("only objects of the log are there");
+        let head = read_head(&object).expect("the bucket should hold only WAL objects");
         for slice in head.slices().filter(|slice| slice.codec == Compression::Zstd) {
             stored += slice.end - slice.start;
             raw += u64::from(slice.raw_length);
         }
     }
-    assert!(raw > 1_000_000 && stored < raw / 10 * 9, "{raw} bytes of records take {stored}");
+    assert!(raw > 1_000_000 && stored < raw / 10 * 9, "{raw} record bytes were compressed to {stored}");
     rig.finish();
 }
 
 #[test]
-fn a_record_after_two_idle_minutes_is_committed_at_once() {
+fn record_after_two_idle_minutes_commits_without_delay() {
     let rig = Rig::new(12);
-    // Whoever has to connect first is late.
+    // Opening a new connection would exceed the latency bound below.
     rig.cluster.bucket.change_faults(|faults| faults.connecting = Duration::from_millis(100));
-    // Brokers that start look after labels.
+    // Skip the label requests at broker startup.
     rig.run_for(SECOND * 2);
     let before = rig.cluster.bucket.ledger();
     rig.run_in_sync(Duration::from_secs(120));
     let idle = rig.cluster.bucket.ledger().since(&before);
-    assert_eq!(idle.attempts(Verb::Put), 0, "idle brokers put nothing");
-    assert!((20..=26).contains(&idle.attempts(Verb::Get)), "two brokers keep a connection each: {idle:?}");
+    assert_eq!(idle.attempts(Verb::Put), 0, "idle brokers should not upload");
+    assert!((20..=26).contains(&idle.attempts(Verb::Get)), "each broker should keep one connection alive: {idle:?}");
     let hosts = rig.cluster.hosts();
     let place = rig.places[0].clone();
     let took = rig.cluster.world.block_on(&rig.cluster.outside, PATIENCE, async move {
         let kafka = Kafka::new("late", &hosts);
-        let (id, view) = kafka.partition(&place.0, 0).await.expect("metadata is given");
-        let leader = view.leader.expect("it is led");
+        let (id, view) = kafka.partition(&place.0, 0).await.expect("metadata should be available");
+        let leader = view.leader.expect("partition should have a leader");
         let began = now();
         let records = producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"late")]);
         let produced = ProducedTo { topic: &place.0, id, partition: 0, acks: -1, records: &records };
-        let row = kafka.produce(leader, produced).await.expect("it is answered");
+        let row = kafka.produce(leader, produced).await.expect("request should complete");
         assert_eq!(ErrorCode::from_wire(row.error_code), ErrorCode::None);
         now() - began
     });
-    let took = took.expect("it is answered");
-    assert!(took < Duration::from_millis(100), "it took {took:?}");
-    assert_eq!(rig.bytes_out(), 0, "it went through the bucket");
+    let took = took.expect("request should complete");
+    assert!(took < Duration::from_millis(100), "the produce request took {took:?}");
+    assert_eq!(rig.bytes_out(), 0, "the record should be replicated through the remote WAL");
     assert!(rig.references_out() > 0);
 }
 
 #[test]
-fn brokers_without_topics_ask_the_bucket_for_nothing() {
+fn brokers_without_topics_send_no_bucket_requests() {
     let cluster = Cluster::started(19, &Shape::default());
     cluster.world.run_for(SECOND * 5);
     let before = cluster.bucket.ledger();
@@ -322,27 +332,31 @@ fn brokers_without_topics_ask_the_bucket_for_nothing() {
 }
 
 #[test]
-fn a_bucket_that_is_gone_for_a_minute_stops_nobody_and_is_used_again() {
+fn bucket_outage_falls_back_to_direct_replication_and_recovers() {
     let mut rig = Rig::new(13);
     rig.write(20..60);
     rig.run_for(SECOND * 2);
     rig.is_by_reference();
     rig.cluster.bucket.change_faults(|faults| faults.reach = Reach::Down);
     let (bytes, references) = (rig.bytes_out(), rig.references_out());
-    // While the first fallback is under way something may wait for longer than a second.
+    // The initial fallback may delay an acknowledgement by more than a second.
     rig.run_for(SECOND * 2);
     rig.run_acknowledged(58);
-    assert!(rig.bytes_out() > bytes + 10_000, "replication went on by bytes");
-    assert_eq!(rig.cluster.metric("sakia_cross_zone_bytes_total", "records"), rig.bytes_out(), "which are billed");
-    assert!(rig.references_out() < references + 50, "references to a bucket that is gone");
-    assert!(rig.cluster.metric("sakia_wal_fallback_partitions", "") > 0, "the page shows the fallback");
+    assert!(rig.bytes_out() > bytes + 10_000, "replication should fall back to direct mode");
+    assert_eq!(
+        rig.cluster.metric("direct replication should count as cross-zone traffic", "records"),
+        rig.bytes_out(),
+        "which are billed"
+    );
+    assert!(rig.references_out() < references + 50, "references were sent during the outage");
+    assert!(rig.cluster.metric("the metrics should show the fallback", "") > 0, "the page shows the fallback");
     let waits = (0..20).any(|_| {
         rig.run_for(Duration::from_millis(50));
         rig.cluster.metric("sakia_wal_queued_bytes", "plain") > 0
             && rig.cluster.metric("sakia_wal_queued_ranges", "") > 0
     });
-    assert!(waits, "and what waits for the bucket");
-    assert_eq!(rig.shrinks(), 0, "nobody left an ISR");
+    assert!(waits, "the metrics should show the upload backlog");
+    assert_eq!(rig.shrinks(), 0, "no ISR should shrink");
     rig.cluster.bucket.change_faults(|faults| faults.reach = Reach::Up);
     rig.run_for(FINDS_BACK_WITHIN);
     rig.is_by_reference();
@@ -350,7 +364,7 @@ fn a_bucket_that_is_gone_for_a_minute_stops_nobody_and_is_used_again() {
 }
 
 #[test]
-fn a_follower_without_bucket_gets_bytes_and_finds_back() {
+fn broker_without_bucket_access_falls_back_and_recovers() {
     let mut rig = Rig::new(14);
     rig.write(5..15);
     rig.run_for(SECOND * 2);
@@ -367,11 +381,14 @@ fn a_follower_without_bucket_gets_bytes_and_finds_back() {
     });
     rig.run_for(SECOND * 2);
     rig.run_acknowledged(10);
-    assert!(bytes_in(&rig, cut) > before[cut] + 10_000, "the broker without bucket gets bytes");
-    // What the other one does not get as references it gets as bytes: the leader without bucket uploads nothing.
-    assert!(bytes_in(&rig, leader) > before[leader] + 10_000, "the follower of the broker without bucket gets bytes");
-    assert!(objects(&rig) > written + 20, "the other broker goes on using the bucket");
-    assert_eq!(rig.shrinks(), 0, "nobody left an ISR");
+    assert!(bytes_in(&rig, cut) > before[cut] + 10_000, "the disconnected broker should fetch directly");
+    // The disconnected broker cannot upload either, so its follower also falls back.
+    assert!(
+        bytes_in(&rig, leader) > before[leader] + 10_000,
+        "the follower of the disconnected broker should fetch directly"
+    );
+    assert!(objects(&rig) > written + 20, "the other broker should keep uploading");
+    assert_eq!(rig.shrinks(), 0, "no ISR should shrink");
     rig.cluster.bucket.change_faults(|faults| faults.cut_clients.clear());
     rig.run_for(FINDS_BACK_WITHIN);
     rig.is_by_reference();
@@ -380,7 +397,7 @@ fn a_follower_without_bucket_gets_bytes_and_finds_back() {
 
 /// Case remote-wal-1.
 #[test]
-fn a_broker_that_starts_while_the_bucket_refuses_everything_asks_it_rarely() {
+fn broker_starting_with_throttled_bucket_backs_off() {
     let mut rig = Rig::new(31);
     rig.write(20..60);
     rig.run_for(SECOND * 2);
@@ -390,17 +407,17 @@ fn a_broker_that_starts_while_the_bucket_refuses_everything_asks_it_rarely() {
     rig.cluster.start_broker(1);
     rig.run_for(SECOND * 60);
     let asked = rig.asked(1) - before;
-    assert!((10..300).contains(&asked), "it asked {asked} times in a minute");
+    assert!((10..300).contains(&asked), "the broker sent {asked} requests in a minute");
     rig.cluster.bucket.change_faults(|faults| faults.slow_downs_per_mille = 0);
     rig.run_for(FINDS_BACK_WITHIN);
     rig.is_by_reference();
     rig.finish();
 }
 
-/// Case s3-2, and remote-wal-3: what may not be read is not taken for missing.
+/// Cases s3-2 and remote-wal-3: an object to which access is denied is not treated as missing.
 #[test]
-fn a_bucket_that_denies_access_for_a_minute_is_asked_rarely_and_then_used_again() {
-    // Some objects are to be deleted meanwhile.
+fn access_denied_backs_off_and_recovers() {
+    // The short retention makes garbage collection run during the outage too.
     let mut rig = Rig::with(47, vec![("remote.wal.retention.ms", "5000".to_owned())]);
     rig.write(20..60);
     rig.run_for(SECOND * 7);
@@ -413,10 +430,10 @@ fn a_bucket_that_denies_access_for_a_minute_is_asked_rarely_and_then_used_again(
     let asked = [0, 1].map(|broker| rig.asked(broker));
     rig.run_acknowledged(58);
     let asked = [0, 1].map(|broker| rig.asked(broker) - asked[broker]);
-    assert!(asked.iter().all(|asked| *asked < 120), "brokers asked {asked:?} times in a minute");
-    assert_eq!(missing(&rig), before.0, "no object is missing");
-    assert!(refused(&rig) > before.1, "the page shows that the bucket refuses");
-    assert_eq!(rig.shrinks(), 0, "nobody left an ISR");
+    assert!(asked.iter().all(|asked| *asked < 120), "the brokers sent {asked:?} requests in a minute");
+    assert_eq!(missing(&rig), before.0, "no object should be counted as missing");
+    assert!(refused(&rig) > before.1, "the metrics should show the rejected PUTs");
+    assert_eq!(rig.shrinks(), 0, "no ISR should shrink");
     rig.cluster.bucket.change_faults(|faults| faults.reach = Reach::Up);
     rig.run_for(FINDS_BACK_WITHIN);
     rig.is_by_reference();
@@ -425,7 +442,7 @@ fn a_bucket_that_denies_access_for_a_minute_is_asked_rarely_and_then_used_again(
 
 /// Case s3-3.
 #[test]
-fn an_upload_that_stalls_does_not_delay_the_others() {
+fn stalled_upload_does_not_delay_other_uploads() {
     let mut rig = Rig::with(48, vec![("remote.wal.put.hedge.max.percent", "0".to_owned())]);
     rig.write(1..4);
     rig.run_for(SECOND * 2);
@@ -433,24 +450,28 @@ fn an_upload_that_stalls_does_not_delay_the_others() {
     let puts = |rig: &Rig| rig.cluster.bucket.requests(&name, Verb::Put);
     let sent = puts(&rig).sent;
     rig.cluster.bucket.change_faults(|faults| faults.stalls_per_mille = 1000);
-    rig.cluster.world.run_until(SECOND, |_| puts(&rig).sent > sent).expect("it puts all the time");
+    rig.cluster.world.run_until(SECOND, |_| puts(&rig).sent > sent).expect("the broker should upload continuously");
     rig.cluster.bucket.change_faults(|faults| faults.stalls_per_mille = 0);
     let before = puts(&rig);
-    // The one that stalls takes a second.
+    // The stalled upload takes one second.
     rig.run_for(SECOND / 2);
     let others = puts(&rig).carried_out - before.carried_out;
-    assert!(others > 10, "only {others} objects stand after half a second");
+    assert!(others > 10, "only {others} uploads completed in half a second");
     rig.finish();
 }
 
-/// Rule: R13.
+/// Covers R13.
 #[test]
-fn when_one_of_two_buckets_is_gone_only_leaders_that_write_there_send_bytes() {
+fn outage_of_one_bucket_affects_only_leaders_that_use_it() {
     let mut rig = Rig::with(29, vec![("remote.wal.storage.url", TWO_BUCKETS.to_owned())]);
     rig.write(5..15);
     rig.run_for(SECOND * 2);
     rig.is_by_reference();
-    assert_eq!([0, 1].map(|broker| rig.buckets_of(broker)), [[0], [1]], "each broker writes to the bucket of its zone");
+    assert_eq!(
+        [0, 1].map(|broker| rig.buckets_of(broker)),
+        [[0], [1]],
+        "each broker should use the bucket of its zone"
+    );
     let bytes_out = |rig: &Rig, broker: usize| {
         rig.cluster.brokers[broker].metric("kafka_server_brokertopicmetrics_replicationbytesout_total", "steady")
     };
@@ -459,19 +480,19 @@ fn when_one_of_two_buckets_is_gone_only_leaders_that_write_there_send_bytes() {
     rig.cluster.buckets[1].change_faults(|faults| faults.reach = Reach::Down);
     rig.run_for(SECOND * 2);
     rig.run_acknowledged(20);
-    assert_eq!(bytes_out(&rig, 0), before.0[0], "the leader whose bucket works sends no record bytes");
-    assert!(references(&rig, 0) > before.1 + 200, "it goes on with references");
-    assert!(bytes_out(&rig, 1) > before.0[1] + 10_000, "the other one sends bytes");
-    assert_eq!(rig.shrinks(), 0, "nobody left an ISR");
+    assert_eq!(bytes_out(&rig, 0), before.0[0], "the leader with a working bucket should not fall back");
+    assert!(references(&rig, 0) > before.1 + 200, "that leader should keep sending references");
+    assert!(bytes_out(&rig, 1) > before.0[1] + 10_000, "the other leader should fall back");
+    assert_eq!(rig.shrinks(), 0, "no ISR should shrink");
     rig.cluster.buckets[1].change_faults(|faults| faults.reach = Reach::Up);
     rig.run_for(FINDS_BACK_WITHIN);
     rig.is_by_reference();
     rig.finish();
 }
 
-/// Rule: R13.
+/// Covers R13.
 #[test]
-fn a_broker_whose_bucket_is_gone_when_it_registers_writes_to_another_one() {
+fn broker_uses_another_bucket_if_its_own_is_down_at_registration() {
     let (buckets, leads_again) = ("remote.wal.storage.url", "leader.imbalance.check.interval.seconds");
     let mut rig = Rig::with(30, vec![(buckets, TWO_BUCKETS.to_owned()), (leads_again, "1".to_owned())]);
     rig.write(5..15);
@@ -485,13 +506,13 @@ fn a_broker_whose_bucket_is_gone_when_it_registers_writes_to_another_one() {
     rig.is_by_reference();
     rig.cluster.buckets[1].change_faults(|faults| faults.reach = Reach::Up);
     rig.run_for(SECOND * 5);
-    assert_eq!(rig.buckets_of(1), [0], "its streams stay where they are");
+    assert_eq!(rig.buckets_of(1), [0], "existing streams should not change buckets");
     rig.finish();
 }
 
 /// Case remote-wal-3.
 #[test]
-fn one_object_that_is_missing_is_replaced_by_bytes_alone() {
+fn missing_object_falls_back_only_for_its_records() {
     let mut rig = Rig::new(15);
     rig.write(5..15);
     rig.run_for(SECOND * 2);
@@ -499,22 +520,22 @@ fn one_object_that_is_missing_is_replaced_by_bytes_alone() {
     let bytes = rig.bytes_out();
     let hidden = hide_next_object(&rig.cluster, 0);
     rig.run_in_sync(SECOND * 3);
-    let object = rig.cluster.bucket.object(&hidden).expect("it was put, and nobody finds it");
+    let object = rig.cluster.bucket.object(&hidden).expect("the hidden object should have been uploaded");
     let unreadable = rig.fallbacks("object_unreadable");
-    assert!((1..=2).contains(&unreadable), "partitions of one object went back to bytes, not {unreadable}");
+    assert!((1..=2).contains(&unreadable), "expected a fallback for each partition in the object, found {unreadable}");
     let sent = rig.bytes_out() - bytes;
-    assert!(sent > 0, "its records came as bytes");
-    // Its own records, and at most what came while it was looked for.
-    let object = u64::try_from(object.len()).expect("small");
+    assert!(sent > 0, "the object's records should be replicated directly");
+    // The fallback covers the object's records, and at most those produced during the retries.
+    let object = u64::try_from(object.len()).expect("value fits the target type");
     assert!(sent < object * 16, "{sent} bytes were sent for an object of {object}");
     rig.is_by_reference();
     rig.finish();
 }
 
-/// Hides the object that the broker will put next.
+/// Makes one of the broker's next objects appear missing, and returns its key.
 fn hide_next_object(cluster: &Cluster, broker: usize) -> ObjectKey {
-    let (stream, sequence) = cluster.last_object(broker).expect("it has put some");
-    // One may be under way.
+    let (stream, sequence) = cluster.last_object(broker).expect("broker should have uploaded a WAL object");
+    // Skip ahead, because uploads may already be in flight.
     let next = object_key(&stream, sequence + 3);
     cluster.bucket.change_faults(|faults| {
         faults.hidden.insert(next.clone());
@@ -523,7 +544,7 @@ fn hide_next_object(cluster: &Cluster, broker: usize) -> ObjectKey {
 }
 
 #[test]
-fn a_bucket_that_answers_nothing_for_twenty_seconds_stops_nobody() {
+fn unresponsive_bucket_does_not_block_producers() {
     let mut rig = Rig::new(16);
     rig.write(5..15);
     rig.run_for(SECOND * 2);
@@ -532,22 +553,22 @@ fn a_bucket_that_answers_nothing_for_twenty_seconds_stops_nobody() {
     rig.cluster.bucket.change_faults(|faults| faults.slow = SECOND * 20);
     rig.run_for(SECOND * 2);
     rig.run_acknowledged(18);
-    assert!(rig.bytes_out() > bytes + 10_000, "replication went on by bytes");
-    assert_eq!(rig.shrinks(), 0, "nobody left an ISR");
+    assert!(rig.bytes_out() > bytes + 10_000, "replication should fall back to direct mode");
+    assert_eq!(rig.shrinks(), 0, "no ISR should shrink");
     rig.cluster.bucket.change_faults(|faults| faults.slow = Duration::ZERO);
-    // What was asked in the stall is answered as late as that.
+    // Requests sent during the stall still take the full 20 seconds.
     rig.run_for(SECOND * 20 + FINDS_BACK_WITHIN);
     rig.is_by_reference();
     rig.finish();
 }
 
 #[test]
-fn objects_are_deleted_by_age_and_the_logs_keep_what_was_in_them() {
+fn wal_objects_expire_and_logs_keep_their_records() {
     let settings = vec![("remote.wal.retention.ms", "2000".to_owned())];
     let mut cluster = Cluster::started(41, &Shape { settings, ..Shape::default() });
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("aging", 1, 2, &[("min.insync.replicas", "2")]).await };
-    cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("topic creation timed out");
     let place: Place = ("aging".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
     let history = History::new();
@@ -558,15 +579,18 @@ fn objects_are_deleted_by_age_and_the_logs_keep_what_was_in_them() {
     let early = cluster.objects();
     assert!(early.len() > 10, "{} objects", early.len());
     cluster.world.run_for(SECOND / 2);
-    assert!(early.iter().all(|key| cluster.bucket.object(key).is_some()), "they are not old enough");
+    assert!(
+        early.iter().all(|key| cluster.bucket.object(key).is_some()),
+        "objects should be kept until retention expires"
+    );
     cluster.world.run_for(SECOND * 5);
-    assert!(early.iter().all(|key| cluster.bucket.object(key).is_none()), "they are old");
-    assert!(!cluster.objects().is_empty(), "new ones are there");
+    assert!(early.iter().all(|key| cluster.bucket.object(key).is_none()), "expired objects should be deleted");
+    assert!(!cluster.objects().is_empty(), "newer objects should exist");
     checks::finish(&mut cluster, &history, &[]);
 }
 
 #[test]
-fn clocks_that_are_set_make_objects_neither_older_nor_younger() {
+fn clock_jumps_do_not_affect_object_expiry() {
     const TEN_MINUTES_MS: i64 = 600_000;
     let mut rig = Rig::with(44, vec![("remote.wal.retention.ms", "5000".to_owned())]);
     rig.write(5..15);
@@ -578,19 +602,19 @@ fn clocks_that_are_set_make_objects_neither_older_nor_younger() {
     }
     let left = |rig: &Rig| early.iter().filter(|key| rig.cluster.bucket.object(key).is_some()).count();
     rig.run_for(SECOND * 2);
-    assert_eq!(left(&rig), early.len(), "they are not old enough");
+    assert_eq!(left(&rig), early.len(), "objects should be kept until retention expires");
     rig.run_for(SECOND * 8);
-    assert_eq!(left(&rig), 0, "they are old");
+    assert_eq!(left(&rig), 0, "expired objects should be deleted");
     rig.finish();
 }
 
 #[test]
-fn what_a_broker_left_that_never_comes_back_is_deleted_by_another() {
+fn objects_of_dead_broker_are_deleted_by_another() {
     let settings = vec![("remote.wal.retention.ms", "2000".to_owned())];
     let mut cluster = Cluster::started(43, &Shape { settings, ..Shape::default() });
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("left", 2, 2, &[]).await };
-    cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("topic creation timed out");
     let places: Vec<Place> = (0..2).map(|partition| ("left".to_owned(), partition)).collect();
     checks::wait_full_isr(&cluster, &places);
     let history = History::new();
@@ -603,10 +627,10 @@ fn what_a_broker_left_that_never_comes_back_is_deleted_by_another() {
     cluster.end_clients(&history);
     cluster.crash_broker(0, Crash::Kill);
     let left = |cluster: &Cluster| cluster.bucket.keys().iter().filter(|key| key.as_str().contains("/wal/1/")).count();
-    // Its own objects the other broker deletes by their age, without a listing.
+    // The surviving broker deletes its own objects by age, without listing the bucket.
     cluster.world.run_for(SECOND * 5);
     assert!(left(&cluster) > 10, "{} objects of the dead broker", left(&cluster));
     let cleaned = cluster.world.run_until(SECOND * 900, |_| cluster.objects().is_empty());
-    cleaned.expect("what is older than the retention goes, whoever wrote it");
+    cleaned.expect("expired objects of all brokers should be deleted");
     checks::finish(&mut cluster, &history, &[]);
 }

@@ -1,5 +1,6 @@
-//! Tiered segments with what brokers cannot write yet: transactions, put into a log on a disk, from where the leader copies them, and gaps
-//! such as compaction leaves, put into the slow store (cases tiering-2 and tiering-3).
+//! Tiered segments with contents that brokers cannot produce yet (cases tiering-2 and tiering-3). Transactions are
+//! written directly into a local log, from which the leader uploads them. Offset gaps, as left by compaction, are
+//! written directly into tiered storage.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -35,13 +36,13 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 const RECORDS_BYTES_MAX: usize = 1 << 20;
 
-/// Kafka's isolation levels.
+/// Kafka's `READ_UNCOMMITTED` isolation level.
 pub const UNCOMMITTED: i8 = 0;
 const COMMITTED: i8 = 1;
 
-/// One fetch of the topic at its leader.
+/// Sends one fetch for the topic `cold` to its leader.
 pub async fn fetch(kafka: &Kafka, offset: i64, isolation_level: i8, bytes_max: i32) -> PartitionData {
-    let (topic_id, view) = kafka.partition("cold", 0).await.expect("metadata is given");
+    let (topic_id, view) = kafka.partition("cold", 0).await.expect("metadata should be available");
     let partition =
         FetchPartition { fetch_offset: offset, partition_max_bytes: bytes_max, ..FetchPartition::default() };
     let request = FetchRequest {
@@ -53,14 +54,21 @@ pub async fn fetch(kafka: &Kafka, offset: i64, isolation_level: i8, bytes_max: i
         topics: vec![FetchTopic { topic_id, partitions: vec![partition], ..FetchTopic::default() }],
         ..FetchRequest::default()
     };
-    let leader = kafka.peer(view.leader.expect("somebody leads")).expect("its address is known");
-    let answer = leader.call(&request, 15, 3 * SECOND).await.expect("the leader answers");
-    let row = answer.responses.into_iter().flat_map(|topic| topic.partitions).next().expect("an answer has its rows");
+    let leader =
+        kafka.peer(view.leader.expect("partition should have a leader")).expect("broker address should be known");
+    let answer = leader.call(&request, 15, 3 * SECOND).await.expect("leader should respond");
+    let row = answer
+        .responses
+        .into_iter()
+        .flat_map(|topic| topic.partitions)
+        .next()
+        .expect("response should contain the requested partition");
     checked(row.error_code).unwrap_or_else(|error| panic!("offset {offset}: {error:?}"));
     row
 }
 
-/// Offsets of records from one on, as Kafka's consumers find out which count.
+/// Returns the offsets of the visible records from `from` to `end`, filtering aborted transactions as a Kafka consumer
+/// does.
 async fn read(kafka: Rc<Kafka>, from: i64, end: i64, isolation: i8) -> Vec<i64> {
     let (mut found, mut at) = (Vec::new(), from);
     while at < end {
@@ -75,14 +83,15 @@ async fn read(kafka: Rc<Kafka>, from: i64, end: i64, isolation: i8) -> Vec<i64> 
                 aborted.insert(one.producer_id);
             }
             let producer = batch.header.producer.map(|producer| producer.id.get());
-            let records = BatchRecords::open(batch.bytes, RECORDS_BYTES_MAX).expect("a whole batch");
+            let records = BatchRecords::open(batch.bytes, RECORDS_BYTES_MAX).expect("batch should be valid");
             if batch.header.attributes.is_control() {
-                let marker = records.iter().next().expect("a marker is a record").expect("a whole record");
+                let marker =
+                    records.iter().next().expect("control batch has a record").expect("record should be valid");
                 if marker.record.key == Some(&marker_key(Ending::Abort)[..]) {
-                    aborted.remove(&producer.expect("a marker has a producer"));
+                    aborted.remove(&producer.expect("marker should have a producer ID"));
                 }
             } else if !producer.is_some_and(|id| aborted.contains(&id)) {
-                let offsets = records.iter().map(|record| record.expect("a whole record").offset.get());
+                let offsets = records.iter().map(|record| record.expect("record should be valid").offset.get());
                 found.extend(offsets.filter(|offset| *offset >= at));
             }
             at = batch.header.next_offset().get();
@@ -102,18 +111,18 @@ fn marker_key(ending: Ending) -> [u8; 4] {
 }
 
 const TRANSACTIONS: usize = 100;
-/// So many are open at once, each of another producer.
+/// Number of concurrently open transactions, each from a different producer.
 const AT_ONCE: usize = 4;
 const SEGMENT_BYTES: usize = 5_000;
 
-/// A log that goes on with transactions, of ten records each: those of odd numbers are aborted.
+/// Builds log segments with transactions of ten records each. Odd-numbered transactions are aborted.
 struct Prepared {
     now_ms: i64,
     epoch: LeaderEpoch,
     next: i64,
-    /// Segments that are not on the disk yet, by their first offset.
+    /// Segments that have not been written to disk yet, with their base offsets.
     segments: Vec<(i64, Vec<u8>)>,
-    /// Offsets of records that count.
+    /// Offsets of the records that a `READ_COMMITTED` consumer sees.
     committed: Vec<i64>,
     written: Vec<i64>,
 }
@@ -124,18 +133,18 @@ impl Prepared {
             self.segments.push((self.next, Vec::new()));
         }
         let placed = batch.place(Offset::new(self.next), self.epoch, StampedTime::FromRecords);
-        let (_, segment) = self.segments.last_mut().expect("there is one");
+        let (_, segment) = self.segments.last_mut().expect("a segment was just added");
         segment.extend_from_slice(&placed.to_bytes());
         let offsets = self.next..placed.header().next_offset().get();
         self.next = offsets.end;
         offsets
     }
 
-    /// Two records of a transaction.
+    /// Appends two records to transaction `number`.
     fn write(&mut self, number: usize, round: usize) {
         let sequence = number / AT_ONCE * 10 + round * 2;
-        let mut batch = of_producer(number, Some(i32::try_from(sequence).expect("a few")));
-        // Every other group of them spans segments.
+        let mut batch = of_producer(number, Some(i32::try_from(sequence).expect("value fits the target type")));
+        // Every second group of transactions has large values, so that it spans segments.
         let value = vec![b'v'; if (number / AT_ONCE).is_multiple_of(2) { 400 } else { 10 }];
         for _ in 0..2 {
             batch.push(NewRecord { timestamp_ms: self.now_ms, key: None, value: Some(&value), headers: &[] });
@@ -154,7 +163,7 @@ impl Prepared {
         self.push(&marker.build());
     }
 
-    /// Puts new segments on the disk of the one replica, while that is down.
+    /// Stops the only replica, writes the new segments to its disk and restarts it.
     fn store(&mut self, rig: &mut Rig) {
         let leader = checks::leader_of(&rig.cluster, &rig.place);
         rig.cluster.crash_broker(leader, Crash::Kill);
@@ -164,26 +173,26 @@ impl Prepared {
         let writing = async move {
             for (base, bytes) in segments {
                 let path = format!("{FOLDER}/cold-0/{base:020}.log");
-                fs::replace_file(path.as_ref(), bytes).await.expect("the disk works");
+                fs::replace_file(path.as_ref(), bytes).await.expect("disk operation should succeed");
             }
         };
-        rig.cluster.world.block_on(machine, MINUTE, writing).expect("nothing else runs");
+        rig.cluster.world.block_on(machine, MINUTE, writing).expect("disk operation timed out");
         rig.cluster.start_broker(leader);
         checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
-        assert_eq!(rig.offset(LATEST), self.next, "the log goes on with what was put there");
+        assert_eq!(rig.offset(LATEST), self.next, "the log should include the added segments");
         self.epoch = view(rig).1;
     }
 }
 
 fn of_producer(number: usize, base_sequence: Option<i32>) -> BatchBuilder {
-    let id = ProducerId::new(i64::try_from(number % AT_ONCE).expect("a few") + 1000);
+    let id = ProducerId::new(i64::try_from(number % AT_ONCE).expect("value fits the target type") + 1000);
     let producer = BatchProducer { id, epoch: ProducerEpoch::new(0), base_sequence };
     BatchBuilder::new(Compression::None).producer(producer).transactional()
 }
 
-/// Case tiering-2. The last marker stands on the disk, and what it ends in the store.
+/// Case tiering-2. The last marker is in the local log, while its transaction's records are in tiered storage.
 #[test]
-fn aborted_records_of_the_store_do_not_count_wherever_their_transaction_ends() {
+fn read_committed_filters_aborted_records_in_tiered_storage() {
     let mut rig = Rig::on_some(1, (2, 1), &[], &[]);
     rig.alter("local.retention.bytes", "1");
     rig.cluster.world.run_for(2 * SECOND);
@@ -191,7 +200,8 @@ fn aborted_records_of_the_store_do_not_count_wherever_their_transaction_ends() {
     let (plain, epoch) = (rig.offset(LATEST), view(&rig).1);
     let offsets: Vec<i64> = (0..plain).collect();
     let now = async { wall_clock_ms() };
-    let now_ms = rig.cluster.world.block_on(&rig.cluster.outside, SECOND, now).expect("at once");
+    let now_ms =
+        rig.cluster.world.block_on(&rig.cluster.outside, SECOND, now).expect("task should complete immediately");
     let (committed, written) = (offsets.clone(), offsets);
     let mut log = Prepared { now_ms, epoch, next: plain, segments: Vec::new(), committed, written };
     let mut last_begins = 0;
@@ -207,13 +217,17 @@ fn aborted_records_of_the_store_do_not_count_wherever_their_transaction_ends() {
         let ended = first..(first + AT_ONCE).min(TRANSACTIONS - 1);
         ended.for_each(|number| log.end(number));
     }
-    let holds_last = log.segments.iter().rposition(|(base, _)| *base <= last_begins).expect("it is there");
+    let holds_last = log
+        .segments
+        .iter()
+        .rposition(|(base, _)| *base <= last_begins)
+        .expect("a segment should contain the last transaction");
     let stable = log.segments[holds_last].0;
-    assert!(holds_last + 2 < log.segments.len(), "closed segments follow that could be copied");
+    assert!(holds_last + 2 < log.segments.len(), "closed segments should follow the open transaction");
     log.store(&mut rig);
     rig.wait_for_local_start(stable - 1);
     rig.cluster.world.run_for(10 * SECOND);
-    assert_eq!(rig.offset(LATEST_TIERED), stable - 1, "an open transaction keeps its segments on the disk");
+    assert_eq!(rig.offset(LATEST_TIERED), stable - 1, "segments with an open transaction must not be tiered");
     check_stable(&rig, &log, last_begins);
 
     log.segments.push((log.next, Vec::new()));
@@ -221,7 +235,7 @@ fn aborted_records_of_the_store_do_not_count_wherever_their_transaction_ends() {
     log.end(TRANSACTIONS - 1);
     rig.alter("local.retention.bytes", "-2");
     log.store(&mut rig);
-    assert_eq!(rig.offset(EARLIEST_LOCAL), stable, "aborted records lie on both sides of the border");
+    assert_eq!(rig.offset(EARLIEST_LOCAL), stable, "aborted records should be in both tiers");
     check_stable(&rig, &log, log.next);
     rig.alter("local.retention.bytes", "1");
     rig.wait_for_local_start(marker - 1);
@@ -229,93 +243,99 @@ fn aborted_records_of_the_store_do_not_count_wherever_their_transaction_ends() {
     let before = rig.cluster.tier.ledger();
     let read_from = |from: i64, isolation| {
         let reading = read(Kafka::new("reader", &rig.cluster.hosts()), from, log.next, isolation);
-        rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, reading).expect("it is read to the end")
+        rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, reading).expect("read timed out")
     };
     assert_eq!(log.committed.len() - offsets_below(&log.committed, plain), 500);
     assert_eq!(read_from(0, COMMITTED), log.committed);
     let gets = rig.cluster.tier.ledger().since(&before).attempts(Verb::Get);
-    let most = 2 * u64::try_from(segments).expect("a few");
-    assert!(gets <= most, "{gets} GETs: each of {segments} segments has its records and one object about them");
+    let most = 2 * u64::try_from(segments).expect("value fits the target type");
+    assert!(
+        gets <= most,
+        "{gets} GETs for {segments} segments; expected at most one for the records and one for the index of each"
+    );
     assert_eq!(read_from(0, UNCOMMITTED), log.written);
     let mut random = rig.cluster.world.random();
     for _ in 0..20 {
-        let from = i64::try_from(random.below(log.next.unsigned_abs())).expect("it was one");
+        let from = i64::try_from(random.below(log.next.unsigned_abs())).expect("value fits the target type");
         let tail = &log.committed[offsets_below(&log.committed, from)..];
-        assert_eq!(read_from(from, COMMITTED), tail, "from {from} on");
+        assert_eq!(read_from(from, COMMITTED), tail, "reading from offset {from}");
     }
 }
 
-/// A consumer of what is committed gets that up to the last stable offset, wherever it lies, and nothing from there on.
+/// Asserts that a `READ_COMMITTED` consumer receives all committed records below the last stable offset, from either
+/// tier, and none above it.
 fn check_stable(rig: &Rig, log: &Prepared, stable: i64) {
     let kafka = Kafka::new("reader", &rig.cluster.hosts());
-    // From shortly before the disk: the rest of the store stays unread.
+    // Start just below the local log start offset, so that most remote segments are not cached yet.
     let from = rig.offset(EARLIEST_LOCAL) - 30;
     let reading = async move {
         let latest = latest_stable(&kafka).await;
         (read(kafka.clone(), from, stable, COMMITTED).await, fetch(&kafka, stable, COMMITTED, 30_000).await, latest)
     };
     let (found, behind, latest) =
-        rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, reading).expect("it is read");
+        rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, reading).expect("read timed out");
     assert_eq!(found, log.committed[offsets_below(&log.committed, from)..offsets_below(&log.committed, stable)]);
     assert_eq!((behind.last_stable_offset, latest, behind.high_watermark), (stable, stable, log.next));
     assert!(behind.records.unwrap_or_default().is_empty());
 }
 
-/// Case tiering-1: the latest offset for such a consumer.
+/// Case tiering-1: returns the latest offset for a `READ_COMMITTED` consumer.
 async fn latest_stable(kafka: &Kafka) -> i64 {
-    let (_, view) = kafka.partition("cold", 0).await.expect("metadata is given");
+    let (_, view) = kafka.partition("cold", 0).await.expect("metadata should be available");
     let partitions = vec![ListOffsetsPartition { partition_index: 0, current_leader_epoch: -1, timestamp: LATEST }];
     let topics = vec![ListOffsetsTopic { name: "cold".to_owned(), partitions }];
     let request = ListOffsetsRequest { replica_id: -1, isolation_level: COMMITTED, topics, ..Default::default() };
-    let leader = kafka.peer(view.leader.expect("somebody leads")).expect("its address is known");
-    leader.call(&request, 8, 3 * SECOND).await.expect("the leader answers").topics[0].partitions[0].offset
+    let leader =
+        kafka.peer(view.leader.expect("partition should have a leader")).expect("broker address should be known");
+    leader.call(&request, 8, 3 * SECOND).await.expect("leader should respond").topics[0].partitions[0].offset
 }
 
 fn offsets_below(offsets: &[i64], bound: i64) -> usize {
     offsets.partition_point(|offset| *offset < bound)
 }
 
-/// The topic's id and the epoch of its leadership.
+/// Returns the topic ID and the current leader epoch.
 fn view(rig: &Rig) -> (Uuid, LeaderEpoch) {
     let kafka = Kafka::new("asking", &rig.cluster.hosts());
-    let asking = async move { kafka.partition("cold", 0).await.expect("metadata is given") };
-    let (id, view) = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, asking).expect("it is answered");
+    let asking = async move { kafka.partition("cold", 0).await.expect("metadata should be available") };
+    let (id, view) = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, asking).expect("request should complete");
     (id, LeaderEpoch::new(view.leader_epoch))
 }
 
-/// Where batches begin and end, as offsets and as places in their bytes.
+/// Returns the offset range and the byte range of each batch.
 fn batches(bytes: &[u8]) -> Vec<(Range<i64>, Range<usize>)> {
-    let place = |batch: StoredBatch<'_>| {
+    let ranges = |batch: StoredBatch<'_>| {
         let offsets = batch.header.base_offset.get()..batch.header.next_offset().get();
         (offsets, batch.position..batch.position + batch.bytes.len())
     };
-    scan(bytes).map(place).collect()
+    scan(bytes).map(ranges).collect()
 }
 
-/// The one part of a segment without its last batch, and the gap that this leaves.
+/// Removes the last batch from a single-part segment. Returns the remaining bytes and the resulting offset gap.
 fn cut(contents: &mut Contents, bytes: &Bytes) -> (Bytes, Range<i64>) {
     let batches = batches(bytes);
-    let (gap, place) = batches.last().expect("a part has batches").clone();
-    assert!(batches.len() > 1 && contents.parts.len() == 1, "a small segment of several batches");
+    let (gap, place) = batches.last().expect("part should not be empty").clone();
+    assert!(batches.len() > 1 && contents.parts.len() == 1, "expected a single-part segment with several batches");
     let left = bytes.slice(..place.start);
     let part = &mut contents.parts[0];
     (part.next, part.crc32c) = (Offset::new(gap.start), crc32c::crc32c(&left));
-    part.length = u32::try_from(left.len()).expect("it is small");
+    part.length = u32::try_from(left.len()).expect("value fits the target type");
     (left, gap)
 }
 
-/// Puts a segment of these batches into the store, and tells of it as brokers do.
+/// Uploads `bytes` without the last batch as a remote segment, and publishes its metadata as a broker would. Returns
+/// the offset gap.
 fn publish(rig: &Rig, segment: TierSegment, mut contents: Contents, bytes: &Bytes) -> Range<i64> {
     let (left, gap) = cut(&mut contents, bytes);
     contents.base = segment.base;
     let keys = rig.cluster.tier.keys();
-    let cluster_id = keys[0].as_str().split('/').nth(1).expect("names begin with the prefix and the cluster");
+    let cluster_id = keys[0].as_str().split('/').nth(1).expect("key should contain the cluster ID");
     let space = TierSpace::new("tier", cluster_id);
     let key = PartitionKey { topic_id: view(rig).0, partition: PartitionIndex::new(0) };
     let encoded = contents.encode();
     let copied = Copied {
         length: contents.parts[0].length,
-        contents_length: u32::try_from(encoded.len()).expect("it is small"),
+        contents_length: u32::try_from(encoded.len()).expect("value fits the target type"),
     };
     let objects = [(space.part(&key, &segment, 0), left), (space.contents(&key, &segment), encoded)];
     let (id, broker, tier) = (segment.id, segment.broker, rig.cluster.tier.clone());
@@ -325,22 +345,26 @@ fn publish(rig: &Rig, segment: TierSegment, mut contents: Contents, bytes: &Byte
         let finished = SegmentChange { id, state: SegmentState::CopyFinished, copied: Some(copied), broker };
         for event in [TierEvent::Begun(segment), TierEvent::Changed(finished)] {
             let subject = Subject { key, topic: "cold".to_owned() };
-            let value = encode(&subject, &event, wall_clock_ms()).expect("a short name");
+            let value = encode(&subject, &event, wall_clock_ms()).expect("event should encode");
             let place = place_of(&key, 2);
-            let (_, view) = kafka.partition(TIER_METADATA_TOPIC, place.index()).await.expect("it exists");
-            let leader = kafka.peer(view.leader.expect("somebody leads")).expect("its address is known");
+            let (_, view) =
+                kafka.partition(TIER_METADATA_TOPIC, place.index()).await.expect("metadata should be available");
+            let leader = kafka
+                .peer(view.leader.expect("partition should have a leader"))
+                .expect("broker address should be known");
             let request = produce_request(place, &value, wall_clock_ms(), SECOND);
-            let answer = leader.call(&request, 9, 3 * SECOND).await.expect("the leader answers");
-            checked(answer.responses[0].partition_responses[0].error_code).expect("an event is written");
+            let answer = leader.call(&request, 9, 3 * SECOND).await.expect("leader should respond");
+            checked(answer.responses[0].partition_responses[0].error_code).expect("event should be accepted");
         }
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, telling).expect("it is told");
+    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, telling).expect("metadata write timed out");
     gap
 }
 
-/// Case tiering-3. Each segment in the store lacks its last batch; one was also copied by a leader on whose end the next did not build.
+/// Case tiering-3. Every remote segment lacks its last batch. One range also has a segment from a deposed leader whose
+/// end diverges from the next leader's log.
 #[test]
-fn behind_a_gap_at_the_end_of_a_segment_reading_goes_on_where_the_log_does() {
+fn fetch_skips_offset_gap_at_end_of_remote_segment() {
     let mut rig = Rig::new(2, 2, &[]);
     rig.wait_for_local_start(100);
     let first = view(&rig).1;
@@ -358,31 +382,36 @@ fn behind_a_gap_at_the_end_of_a_segment_reading_goes_on_where_the_log_does() {
     let mut gaps: Vec<Range<i64>> = Vec::new();
     let mut diverged = 0;
     for key in tier.keys().into_iter().filter(|key| key.as_str().ends_with("/contents")) {
-        let whole = Contents::decode(&tier.object(&key).expect("it was listed")).expect("a broker wrote it");
+        let whole = Contents::decode(&tier.object(&key).expect("key was listed")).expect("index should be valid");
         let part = ObjectKey::new(&key.as_str().replace("/contents", "/000000"));
-        let bytes = tier.object(&part).expect("a segment has a part");
+        let bytes = tier.object(&part).expect("segment should have a part");
         let mut contents = whole.clone();
         let (left, gap) = cut(&mut contents, &bytes);
         let encoded = contents.encode();
         let (store, changed) = (tier.clone(), [(key, encoded), (part, left)]);
         let changing = async move { changed.into_iter().for_each(|(key, bytes)| store.overwrite(&key, bytes)) };
-        rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, changing).expect("at once");
+        rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, changing).expect("task should complete immediately");
         let next = whole.parts[0].next;
         let change = whole.epochs.iter().find(|(epoch, start)| *epoch > first && whole.base < *start && *start < next);
         let Some((epoch, change)) = change.copied() else {
             gaps.push(gap);
             continue;
         };
-        // What the first of both leaders copied reaches beyond the change, and has nothing directly before it.
+        // The first leader's segment claims offsets beyond the epoch change, and has a gap just before it.
         diverged += 1;
-        let at = batches(&bytes).iter().find(|(offsets, _)| offsets.start == change.get()).expect("it begins").1.start;
+        let at = batches(&bytes)
+            .iter()
+            .find(|(offsets, _)| offsets.start == change.get())
+            .expect("a batch should start at the epoch change")
+            .1
+            .start;
         let segment = |id, base, epoch, length| TierSegment {
             id: Uuid::from_bytes([id; 16]),
             base,
             next,
             epochs: vec![(epoch, base)],
             max_timestamp_ms: whole.parts[0].max_timestamp_ms,
-            length: u32::try_from(length).expect("it is small"),
+            length: u32::try_from(length).expect("value fits the target type"),
             broker: BrokerId::new(1),
         };
         let older = segment(0xff, whole.base, first, at);
@@ -390,28 +419,29 @@ fn behind_a_gap_at_the_end_of_a_segment_reading_goes_on_where_the_log_does() {
         let newer = segment(0xfe, change, epoch, bytes.len() - at);
         gaps.push(publish(&rig, newer, whole.clone(), &bytes.slice(at..)));
     }
-    assert_eq!(diverged, 1, "leaders changed within a segment");
+    assert_eq!(diverged, 1, "the leader should have changed within a segment");
     rig.cluster.world.run_for(SECOND);
-    assert!(gaps.iter().any(|gap| gap.end == local_start), "one lies directly before what the disk has");
+    assert!(gaps.iter().any(|gap| gap.end == local_start), "a gap should end at the local log start offset");
 
-    // What the disk has too is read there, whole.
+    // Offsets that are also in the local log are read from there, without gaps.
     let expected: Vec<Range<i64>> = gaps.iter().filter(|gap| gap.end <= local_start).cloned().collect();
     let kafka = Kafka::new("reader", &rig.cluster.hosts());
     let reading = async move {
         for offset in 0..end {
             let records = fetch(&kafka, offset, UNCOMMITTED, 1).await.records.unwrap_or_default();
             assert_eq!(scan(&records).finish(), ScanEnd::Complete);
-            let (found, _) = batches(&records).first().unwrap_or_else(|| panic!("nothing at {offset}")).clone();
+            let (found, _) =
+                batches(&records).first().unwrap_or_else(|| panic!("no batch returned at offset {offset}")).clone();
             match expected.iter().find(|gap| gap.contains(&offset)) {
-                Some(gap) => assert_eq!(found.start, gap.end, "{offset} lies in {gap:?}"),
+                Some(gap) => assert_eq!(found.start, gap.end, "offset {offset} is in gap {gap:?}"),
                 None => assert!(found.contains(&offset), "{offset} is not in {found:?}"),
             }
         }
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, 10 * MINUTE, reading).expect("it is read to the end");
+    rig.cluster.world.block_on(&rig.cluster.outside, 10 * MINUTE, reading).expect("read timed out");
 
     rig.alter("retention.bytes", "60000");
     rig.cluster.world.run_for(10 * SECOND);
     let start = rig.offset(EARLIEST);
-    assert!(gaps.iter().any(|gap| gap.end == start), "the log starts at {start}, where a segment does: {gaps:?}");
+    assert!(gaps.iter().any(|gap| gap.end == start), "log start offset {start} should be a segment boundary: {gaps:?}");
 }

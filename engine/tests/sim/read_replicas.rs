@@ -1,10 +1,10 @@
-//! Read replicas: consumers of a zone that holds no replica read everything there, in order and once, and nothing that is acknowledged
-//! depends on it (R25, DESIGN 13.2, 13.3).
+//! Read replicas (R25). Consumers in a zone without assigned replicas read every record there, in order and exactly
+//! once, and no acknowledgement depends on the read replica.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::sim::{Crash, Random, number};
+use sakia_io::sim::{Crash, Random};
 
 use crate::checks;
 use crate::cluster::{Cluster, Shape};
@@ -17,10 +17,10 @@ use crate::steered::{Load, Required, Steered};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);
-/// The read replica's place among the brokers.
+/// Index of the read replica in `Cluster::brokers`.
 const READER: usize = 2;
 
-/// Replicas in az1 and az2, a read replica and consumers in az3.
+/// Assigned replicas in az1 and az2, and a read replica and consumers in az3.
 struct Rig {
     cluster: Cluster,
     history: Rc<History>,
@@ -33,7 +33,7 @@ impl Rig {
         let cluster = Cluster::started(seed, &Shape { read_replicas: 1, ..shape });
         let kafka = Kafka::new("admin", &cluster.hosts());
         let creating = async move { kafka.create_topic("steady", 4, 2, &[("min.insync.replicas", "2")]).await };
-        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
         let places: Vec<Place> = (0..4).map(|partition| ("steady".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &places);
         Self { cluster, history: History::new(), places, consumers: Vec::new() }
@@ -48,7 +48,7 @@ impl Rig {
         }
     }
 
-    /// Consumers of the zone without replicas, one of each partition, from its beginning.
+    /// Starts one consumer per partition in az3, from offset 0.
     fn read(&mut self) {
         for place in &self.places {
             let kafka = Kafka::new("reader", &self.cluster.hosts());
@@ -62,12 +62,12 @@ impl Rig {
         self.consumers.iter().map(|consumer| consumer.position.get()).collect()
     }
 
-    /// Records that came from another broker than the leader.
+    /// Returns the number of records consumed from brokers other than the leader.
     fn read_from_copies(&self) -> u64 {
         self.consumers.iter().map(|consumer| consumer.from_followers.get()).sum()
     }
 
-    /// Record bytes that brokers with replicas sent, to others and to consumers.
+    /// Returns the record bytes that brokers with assigned replicas have sent to other brokers and to consumers.
     fn bytes_out(&self) -> u64 {
         let leaders = self.cluster.brokers.iter().filter(|node| !node.is_read_replica);
         let names =
@@ -79,7 +79,7 @@ impl Rig {
         self.cluster.brokers[READER].metric(name, label)
     }
 
-    /// Lets time pass, in which every consumer reads something.
+    /// Runs for `duration` and asserts that every consumer makes progress.
     fn run_reading(&self, duration: Duration) {
         let before = self.positions();
         self.cluster.world.run_for(duration);
@@ -94,7 +94,7 @@ impl Rig {
 }
 
 #[test]
-fn a_zone_without_replicas_reads_everything_and_no_record_byte_crosses_to_it() {
+fn read_replica_serves_its_zone_without_cross_zone_record_bytes() {
     for (seed, shards) in [(1, 1), (2, 2)] {
         let mut rig = Rig::new(seed, Shape { shards, ..Shape::default() });
         rig.write(|writing| writing);
@@ -103,16 +103,16 @@ fn a_zone_without_replicas_reads_everything_and_no_record_byte_crosses_to_it() {
         rig.cluster.world.run_for(SECOND * 2);
         let (bytes, positions, copied) = (rig.bytes_out(), rig.positions(), rig.read_from_copies());
         rig.run_reading(SECOND * 5);
-        assert_eq!(rig.bytes_out(), bytes, "seed {seed}: leaders send record bytes");
+        assert_eq!(rig.bytes_out(), bytes, "seed {seed}: leaders should send no record bytes");
         let read: i64 = rig.positions().iter().sum::<i64>() - positions.iter().sum::<i64>();
-        assert_eq!(rig.read_from_copies() - copied, u64::try_from(read).expect("it grows"), "seed {seed}");
+        assert_eq!(rig.read_from_copies() - copied, u64::try_from(read).expect("offsets only increase"), "seed {seed}");
         assert!(read > 500, "seed {seed}: {read} records");
         assert_eq!(rig.at_reader("sakia_read_replica_sent_to_leader_total", ""), 0);
         rig.finish();
     }
 }
 
-/// Everything that may happen to leaders, to the bucket and to the read replica at once.
+/// Builds a scenario with overlapping random faults of the leaders, the bucket and the read replica.
 pub fn trouble(random: &mut Random) -> Steered {
     let mut steered = Steered::new(2, Required::Two).read_replica().shards(random.index(2) + 1).load(Load {
         writers: 1,
@@ -150,22 +150,21 @@ pub fn trouble(random: &mut Random) -> Steered {
 }
 
 #[test]
-fn consumers_of_a_read_replica_see_one_history_whatever_happens() {
+fn read_replica_consumers_see_consistent_log_under_faults() {
     let mut consumers = Vec::new();
-    let first = number("SAKIA_SIM_START").unwrap_or(1);
-    for seed in first..first + 12 {
+    for seed in 1..=12 {
         let steered = trouble(&mut Random::seeded(seed));
         steered.run_beside(seed, |run| consumers.extend(run.consumers.iter().cloned()));
     }
     consumers.retain(|consumer| consumer.name().contains("Zone"));
     let read: i64 = consumers.iter().map(|consumer| consumer.position.get()).sum();
     let copied: u64 = consumers.iter().map(|consumer| consumer.from_followers.get()).sum();
-    let read = u64::try_from(read).expect("it grows");
-    assert!(copied * 4 > read, "only {copied} of {read} records came from copies");
+    let read = u64::try_from(read).expect("offsets only increase");
+    assert!(copied * 4 > read, "only {copied} of {read} records came from the read replica");
 }
 
 #[test]
-fn consumers_of_a_read_replica_that_dies_or_is_cut_off_go_on_at_the_leader_and_come_back() {
+fn consumers_fall_back_to_leader_while_read_replica_is_unavailable() {
     let mut rig = Rig::new(5, Shape::default());
     rig.write(|writing| writing);
     rig.read();
@@ -174,28 +173,29 @@ fn consumers_of_a_read_replica_that_dies_or_is_cut_off_go_on_at_the_leader_and_c
     rig.run_reading(SECOND * 3);
     rig.cluster.start_broker(READER);
     let copied = rig.read_from_copies();
-    // A leader keeps a consumer for a minute that came back with the offset it went with.
+    // If a redirected consumer returns with the same offset, the leader serves it for a minute before redirecting it
+    // again.
     rig.run_reading(SECOND * 75);
-    assert!(rig.read_from_copies() > copied + 100, "they come back");
+    assert!(rig.read_from_copies() > copied + 100, "consumers should return to the read replica");
     let network = rig.cluster.world.network();
     let reader = &rig.cluster.brokers[READER].machine;
     for node in rig.cluster.brokers[..READER].iter().chain(&rig.cluster.controllers) {
         network.cut(reader, &node.machine);
     }
-    // Its fetches are given up after some six seconds; then consumers wait for three more.
+    // The read replica's fetches time out after about six seconds, and its consumers wait another three.
     rig.cluster.world.run_for(SECOND * 12);
     let copied = rig.read_from_copies();
     rig.run_reading(SECOND * 2);
-    assert_eq!(rig.read_from_copies(), copied, "nobody reads from it");
+    assert_eq!(rig.read_from_copies(), copied, "consumers should have left the read replica");
     assert!(rig.at_reader("sakia_read_replica_sent_to_leader_total", "behind") > 0);
     network.heal_all();
     rig.run_reading(SECOND * 75);
-    assert!(rig.read_from_copies() > copied + 100, "they come back again");
+    assert!(rig.read_from_copies() > copied + 100, "consumers should return to the read replica again");
     rig.finish();
 }
 
 #[test]
-fn a_bucket_that_is_gone_costs_one_copy_of_the_bytes_and_nobody_stops() {
+fn read_replica_without_bucket_access_falls_back_to_direct_replication() {
     let mut rig = Rig::new(6, Shape::default());
     rig.write(|writing| writing);
     rig.read();
@@ -210,37 +210,43 @@ fn a_bucket_that_is_gone_costs_one_copy_of_the_bytes_and_nobody_stops() {
     for _ in 0..10 {
         rig.run_reading(SECOND);
     }
-    assert!(taken(&rig) > 10_000, "the read replica goes on with record bytes, and they are counted");
+    assert!(taken(&rig) > 10_000, "the read replica should fetch records directly");
     assert_eq!(rig.at_reader("sakia_read_replica_begun_anew_total", ""), 0);
     rig.cluster.bucket.change_faults(|faults| faults.cut_clients.clear());
     rig.cluster.world.run_for(SECOND * 10);
     let before = (rig.bytes_out(), taken(&rig));
     rig.run_reading(SECOND * 3);
-    assert_eq!((rig.bytes_out(), taken(&rig)), before, "and comes back to the bucket");
+    assert_eq!((rig.bytes_out(), taken(&rig)), before, "the read replica should return to the remote WAL");
     rig.finish();
 }
 
 #[test]
-fn a_read_replica_that_comes_late_leaves_the_past_to_the_leaders() {
+fn late_read_replica_skips_old_records() {
     let settings = vec![("remote.wal.retention.ms", "2000".to_owned())];
     let mut rig = Rig::new(7, Shape { settings, ..Shape::default() });
     rig.cluster.crash_broker(READER, Crash::Kill);
     rig.write(|writing| Writing { value_bytes: 20_000..40_000, records_max: 600, ..writing });
     let history = rig.history.clone();
-    rig.cluster.world.run_until(MINUTE * 2, |_| history.running.get() == 0).expect("everything is acknowledged");
-    // Nothing of it is in the bucket any more.
+    rig.cluster
+        .world
+        .run_until(MINUTE * 2, |_| history.running.get() == 0)
+        .expect("all records should be acknowledged");
+    // Wait until all WAL objects have expired.
     rig.cluster.world.run_for(SECOND * 5);
     let before = rig.bytes_out();
     rig.cluster.start_broker(READER);
     let anew = |rig: &Rig| rig.at_reader("sakia_read_replica_begun_anew_total", "");
-    rig.cluster.world.run_until(MINUTE, |_| anew(&rig) == 4).expect("each copy begins at what is committed");
+    rig.cluster
+        .world
+        .run_until(MINUTE, |_| anew(&rig) == 4)
+        .expect("each partition should reset to the high watermark");
     let sent = rig.bytes_out() - before;
-    assert!(sent < 4 * (7 << 20), "{sent} bytes of some 72 MB went to the read replica");
+    assert!(sent < 4 * (7 << 20), "{sent} of about 72 MB were sent to the read replica");
     rig.read();
     rig.write(|writing| Writing { writer: format!("late-{}", writing.writer), ..writing });
     rig.cluster.world.run_for(SECOND * 70);
     let copied = rig.read_from_copies();
     rig.run_reading(SECOND * 2);
-    assert!(rig.read_from_copies() > copied, "what is new is read from the copies");
+    assert!(rig.read_from_copies() > copied, "new records should come from the read replica");
     rig.finish();
 }

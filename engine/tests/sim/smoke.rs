@@ -1,4 +1,4 @@
-//! The first thing to work: a cluster comes up, takes records through the bucket, survives its leader.
+//! The basic end-to-end test: a cluster starts, replicates through the remote WAL and survives a leader crash.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::producer::{self, Writing};
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_topic_lives_through_the_bucket_and_through_the_crash_of_its_leader() {
+fn topic_replicates_through_remote_wal_and_survives_leader_crash() {
     let mut cluster = Cluster::started(1, &Shape::default());
     let hosts = cluster.hosts();
     let place = ("orders".to_owned(), 0);
@@ -22,7 +22,7 @@ fn a_topic_lives_through_the_bucket_and_through_the_crash_of_its_leader() {
         let kafka = Kafka::new("admin", &hosts);
         async move { kafka.create_topic("orders", 1, 2, &[("min.insync.replicas", "1")]).await }
     });
-    created.expect("a topic is created");
+    created.expect("topic creation timed out");
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
 
     let history = History::new();
@@ -41,14 +41,14 @@ fn a_topic_lives_through_the_bucket_and_through_the_crash_of_its_leader() {
     let acknowledged = history.with(&place, |partition| partition.acknowledged);
     assert!(acknowledged > 100, "only {acknowledged} records were acknowledged");
     let sent: u64 = cluster.metric("kafka_server_brokertopicmetrics_replicationbytesout_total", "orders");
-    assert_eq!(sent, 0, "followers read the bucket");
+    assert_eq!(sent, 0, "followers should replicate through the remote WAL");
     assert!(cluster.metric("sakia_references_out_total", "") > 0);
 
     let leader = checks::leader_of(&cluster, &place);
     cluster.crash_broker(leader, Crash::Kill);
-    // A session's end, and the longest pause of a client that was refused a few times.
+    // The timeout covers the broker session and the client's longest retry backoff.
     let goes_on = |_: &World| history.with(&place, |partition| partition.acknowledged) > acknowledged + 100;
-    cluster.world.run_until(Duration::from_secs(10), goes_on).expect("records are acknowledged after the failover");
+    cluster.world.run_until(Duration::from_secs(10), goes_on).expect("writes should resume after the failover");
     cluster.start_broker(leader);
     cluster.world.run_for(Duration::from_secs(3));
     checks::finish(&mut cluster, &history, &consumers);

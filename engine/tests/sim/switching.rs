@@ -1,7 +1,8 @@
-//! `remote.wal.storage.enable` of a live topic: the object path goes on and off under load, and nothing is lost by it.
+//! Toggles `remote.wal.storage.enable` on a live topic under load. No record may be lost.
 
 use std::time::Duration;
 
+use sakia_io::sim::sample_seeds;
 use sakia_store::simulated::Reach;
 
 use crate::cluster::{Cluster, Shape};
@@ -17,24 +18,24 @@ const SECOND: Duration = Duration::from_secs(1);
 fn switch(cluster: &Cluster, to: &'static str) {
     let kafka = Kafka::new("admin", &cluster.hosts());
     let altering = async move { kafka.alter_topic("orders", "remote.wal.storage.enable", to).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, altering).expect("a setting is changed");
+    cluster.world.block_on(&cluster.outside, MINUTE, altering).expect("config change timed out");
 }
 
-/// References and record bytes that went to replicas.
+/// Returns the numbers of object references and of record bytes sent to followers.
 fn sent(cluster: &Cluster) -> (u64, u64) {
     let references = cluster.metric("sakia_references_out_total", "");
     (references, cluster.metric("kafka_server_brokertopicmetrics_replicationbytesout_total", "orders"))
 }
 
 #[test]
-fn the_object_path_of_a_live_topic_is_switched_on_and_off_without_loss() {
-    for seed in 1..=6 {
+fn toggling_remote_wal_loses_no_records() {
+    for seed in sample_seeds(1..=6) {
         let mut cluster = Cluster::started(seed, &Shape::default());
         let hosts = cluster.hosts();
         let kafka = Kafka::new("admin", &hosts);
         let off = [("min.insync.replicas", "2"), ("remote.wal.storage.enable", "false")];
         let creating = async move { kafka.create_topic("orders", 2, 2, &off).await };
-        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
         let places: Vec<Place> = (0..2).map(|partition| ("orders".to_owned(), partition)).collect();
         checks::wait_full_isr(&cluster, &places);
         let history = History::new();
@@ -56,18 +57,24 @@ fn the_object_path_of_a_live_topic_is_switched_on_and_off_without_loss() {
             let before = sent(&cluster);
             cluster.world.run_for(SECOND);
             let after = sent(&cluster);
-            assert_eq!(before.0, after.0, "seed {seed} round {round}: no object is referred to while it is off");
-            assert!(after.1 > before.1, "seed {seed} round {round}: followers get record bytes");
+            assert_eq!(
+                before.0, after.0,
+                "seed {seed} round {round}: no references should be sent while the remote WAL is disabled"
+            );
+            assert!(after.1 > before.1, "seed {seed} round {round}: followers should replicate directly");
             switch(&cluster, "true");
             cluster.world.run_for(SECOND);
             let before = sent(&cluster);
             cluster.world.run_for(SECOND);
             let after = sent(&cluster);
-            assert!(after.0 > before.0 + 20, "seed {seed} round {round}: references go out: {before:?}, {after:?}");
-            assert_eq!(before.1, after.1, "seed {seed} round {round}: and no record bytes");
+            assert!(
+                after.0 > before.0 + 20,
+                "seed {seed} round {round}: references should be sent: {before:?}, {after:?}"
+            );
+            assert_eq!(before.1, after.1, "seed {seed} round {round}: no records should be replicated directly");
             switch(&cluster, "false");
         }
-        // Back and forth faster than anything settles.
+        // Toggle faster than a switch can complete.
         for to in ["true", "false", "true", "false", "true"] {
             switch(&cluster, to);
             cluster.world.run_for(Duration::from_millis(30));
@@ -78,11 +85,11 @@ fn the_object_path_of_a_live_topic_is_switched_on_and_off_without_loss() {
 }
 
 #[test]
-fn a_topic_that_leaves_the_object_path_while_the_bucket_is_away_is_not_shown_as_fallen_back() {
+fn disabling_remote_wal_during_bucket_outage_clears_fallback_metric() {
     let mut cluster = Cluster::started(7, &Shape::default());
     let kafka = Kafka::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 1, 2, &[]).await };
-    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+    cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
     let place = ("orders".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
     let history = History::new();
@@ -93,7 +100,7 @@ fn a_topic_that_leaves_the_object_path_while_the_bucket_is_away_is_not_shown_as_
     cluster.bucket.change_faults(|faults| faults.reach = Reach::Down);
     cluster.world.run_for(SECOND * 5);
     let fallen_back = || cluster.metric("sakia_wal_fallback_partitions", "");
-    assert!(fallen_back() > 0, "the bucket is away");
+    assert!(fallen_back() > 0, "the partition should be in fallback");
     switch(&cluster, "false");
     cluster.world.run_for(SECOND);
     assert_eq!(fallen_back(), 0);

@@ -1,11 +1,11 @@
-//! Brokers that go on with a partition without having its log, where the bucket alone has it (R21): they serve long before they have read
-//! it, and nothing of it is lost, doubled or out of reach, whoever dies meanwhile.
+//! A broker takes over a partition whose log exists only in the remote WAL (R21). It serves long before the backfill
+//! has finished, and no record is lost, duplicated or unreadable, even if it crashes meanwhile.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::sim::Crash;
+use sakia_io::sim::{Crash, sample_seeds};
 use sakia_io::sleep;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression};
 use sakia_protocol::ids::{ProducerEpoch, ProducerId};
@@ -23,7 +23,7 @@ use crate::{checks, producer};
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 
-/// Three brokers, and a topic with one replica that is written all the time. Checkpoints are written every second.
+/// Three brokers and a continuously written topic with one replica. WAL checkpoints are written every second.
 struct Rig {
     cluster: Cluster,
     history: Rc<History>,
@@ -31,7 +31,7 @@ struct Rig {
 }
 
 impl Rig {
-    /// With some thousand records in as many objects as producers can fill in that time.
+    /// Starts the cluster and produces a few thousand records over 20 seconds, spread over many objects.
     fn new(seed: u64) -> Self {
         let settings = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
         let settings = settings.map(|(name, value)| (name, value.to_owned())).to_vec();
@@ -39,7 +39,7 @@ impl Rig {
         let kafka = Kafka::new("admin", &cluster.hosts());
         let configs = [("remote.wal.ack", "object"), ("segment.bytes", "50000")];
         let creating = async move { kafka.create_topic("orders", 1, 1, &configs).await };
-        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
         let rig = Self { cluster, history: History::new(), place: ("orders".to_owned(), 0) };
         for writer in ["w0", "w1"] {
             let writing = Writing::steady(&rig.place, writer, Promise::All);
@@ -51,7 +51,7 @@ impl Rig {
         rig
     }
 
-    /// From now on the bucket takes so long that all of the log cannot be read while a test looks.
+    /// Slows the bucket down so that a backfill cannot finish during the test.
     fn slow_down(&self) {
         self.cluster.bucket.change_faults(|faults| faults.slow = Duration::from_millis(200));
     }
@@ -60,7 +60,7 @@ impl Rig {
         checks::leader_of(&self.cluster, &self.place)
     }
 
-    /// What the leader answers for a special timestamp.
+    /// Returns the leader's ListOffsets result for `timestamp`.
     fn offset(&self, timestamp: i64) -> i64 {
         let (kafka, topic) = (Kafka::new("asking", &self.cluster.hosts()), self.place.0.clone());
         let asked = self.cluster.world.block_on(&self.cluster.outside, MINUTE, async move {
@@ -72,18 +72,19 @@ impl Rig {
                 }
             }
         });
-        asked.expect("the leader answers")
+        asked.expect("leader should respond")
     }
 
-    /// Lets time pass until more records are acknowledged: somebody leads.
+    /// Waits until more records are acknowledged, which shows that the partition has a leader.
     fn wait_for_more(&self, when: &str) {
         let acknowledged = || self.history.with(&self.place, |partition| partition.acknowledged);
         let before = acknowledged();
         let goes_on = self.cluster.world.run_until(MINUTE, |_| acknowledged() > before + 20);
-        goes_on.unwrap_or_else(|stalled| panic!("{when}: nobody leads: {stalled}"));
+        goes_on.unwrap_or_else(|stalled| panic!("{when}: no leader is accepting writes: {stalled}"));
     }
 
-    /// The leader loses everything, and another broker goes on, whose log starts where that one's did although its disk does not.
+    /// Powers off the leader. Asserts that another broker takes over with the same log start offset and a later local
+    /// log start offset.
     fn lose_leader(&mut self, when: &str) {
         let gone = self.leader();
         self.cluster.crash_broker(gone, Crash::PowerLoss);
@@ -94,21 +95,21 @@ impl Rig {
 
     fn lacks_older(&self, when: &str) {
         let (local, start) = (self.offset(EARLIEST_LOCAL), self.offset(EARLIEST));
-        assert!(start == 0 && local > 500, "{when}: the log starts at {start}, its disk at {local}");
+        assert!(start == 0 && local > 500, "{when}: log start offset {start}, local log start offset {local}");
     }
 
-    /// Sends a batch until it is acknowledged. Gives where it stands.
+    /// Produces a batch, retrying until it is acknowledged. Returns its base offset.
     fn send(&self, records: &Bytes) -> i64 {
         let (kafka, topic) = (Kafka::new("again", &self.cluster.hosts()), self.place.0.clone());
         let records = records.clone();
         let sending = async move { kafka.send(&topic, &records).await };
-        self.cluster.world.block_on(&self.cluster.outside, MINUTE, sending).expect("somebody leads")
+        self.cluster.world.block_on(&self.cluster.outside, MINUTE, sending).expect("partition should have a leader")
     }
 }
 
 #[test]
-fn a_broker_without_the_log_serves_long_before_it_has_read_it_and_consumers_read_all_of_it() {
-    for seed in 1..=3 {
+fn new_leader_serves_during_backfill_and_consumers_read_whole_log() {
+    for seed in sample_seeds(1..=3) {
         let mut rig = Rig::new(seed);
         rig.slow_down();
         rig.lose_leader(&format!("seed {seed}"));
@@ -117,15 +118,17 @@ fn a_broker_without_the_log_serves_long_before_it_has_read_it_and_consumers_read
         let consumer = Consumer::new(kafka, rig.history.clone(), &rig.place, Source::Leader);
         let reading = rig.cluster.world.spawn_client(&rig.cluster.outside, consumer.clone().run());
         let reached = rig.cluster.world.run_until(3 * MINUTE, |_| consumer.position.get() >= missing);
-        reached.unwrap_or_else(|_| panic!("seed {seed}: it reads up to {} of {missing}", consumer.position.get()));
+        reached.unwrap_or_else(|_| {
+            panic!("seed {seed}: the consumer reached only offset {} of {missing}", consumer.position.get())
+        });
         checks::finish(&mut rig.cluster, &rig.history, &[consumer]);
         drop(reading);
     }
 }
 
 #[test]
-fn leaders_that_die_before_they_have_read_the_log_cost_nothing() {
-    for seed in 1..=3 {
+fn leader_crashes_during_backfill_lose_no_records() {
+    for seed in sample_seeds(1..=3) {
         let mut rig = Rig::new(seed);
         rig.slow_down();
         for round in 1..=2 {
@@ -141,66 +144,68 @@ fn leaders_that_die_before_they_have_read_the_log_cost_nothing() {
     }
 }
 
-/// Its original lies before what the next leader has, and was written long ago.
+/// The original batch is old, and lies below the new leader's local log start offset.
 #[test]
-fn a_batch_that_is_sent_again_to_a_leader_without_the_log_stands_there_once() {
+fn retry_to_leader_without_local_log_is_deduplicated() {
     let mut rig = Rig::new(4);
     let kafka = Kafka::new("again", &rig.cluster.hosts());
-    let asking = async move { kafka.producer_id().await.expect("every broker is up") };
-    let (id, epoch) = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, asking).expect("it is answered");
+    let asking = async move { kafka.producer_id().await.expect("request should succeed") };
+    let (id, epoch) =
+        rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, asking).expect("request should complete");
     let producer = BatchProducer { id: ProducerId::new(id), epoch: ProducerEpoch::new(epoch), base_sequence: Some(0) };
     let values = [Bytes::from_static(b"again:0 value")];
     let encoding = async move { producer::encode(BatchBuilder::new(Compression::None).producer(producer), &values) };
-    let records = rig.cluster.world.block_on(&rig.cluster.outside, SECOND, encoding).expect("at once");
+    let records =
+        rig.cluster.world.block_on(&rig.cluster.outside, SECOND, encoding).expect("task should complete immediately");
     rig.history.with(&rig.place, |partition| {
         partition.writers.insert("again".to_owned(), (Some(Promise::All), 1));
     });
     let stands = rig.send(&records);
     rig.cluster.world.run_for(10 * SECOND);
     rig.slow_down();
-    rig.lose_leader("its first leader is gone");
-    assert!(rig.offset(EARLIEST_LOCAL) > stands, "the new leader does not have it");
+    rig.lose_leader("after losing the first leader");
+    assert!(rig.offset(EARLIEST_LOCAL) > stands, "the new leader should not have the original batch locally");
     assert_eq!(rig.send(&records), stands);
     checks::finish(&mut rig.cluster, &rig.history, &[]);
 }
 
-/// Rule: R22.
+/// Covers R22.
 #[test]
-fn objects_of_a_lost_leader_stay_until_their_records_are_deleted() {
+fn objects_of_lost_leader_are_kept_until_their_records_are_deleted() {
     let mut rig = Rig::new(5);
     let first = format!("/gapless/{}/", rig.cluster.brokers[rig.leader()].id);
     rig.slow_down();
-    rig.lose_leader("its first leader is gone");
+    rig.lose_leader("after losing the first leader");
     let written = objects_below(&rig.cluster, &first);
     rig.cluster.world.run_for(5 * SECOND);
-    assert_eq!(objects_below(&rig.cluster, &first), written, "nobody else has their records");
+    assert_eq!(objects_below(&rig.cluster, &first), written, "the objects are the only copy and must be kept");
     rig.cluster.heal();
     let (kafka, place) = (Kafka::new("deleting", &rig.cluster.hosts()), rig.place.clone());
     let deleting = async move { kafka.delete_records(&place, -1).await };
-    let row = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, deleting).expect("in time");
-    let row = row.expect("it is answered");
+    let row = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, deleting).expect("request should complete");
+    let row = row.expect("request should complete");
     assert_eq!(row.error_code, 0);
     let left = rig.cluster.world.run_until(2 * MINUTE, |_| objects_below(&rig.cluster, &first) == 0);
     left.unwrap_or_else(|_| panic!("{} of {written} objects are left", objects_below(&rig.cluster, &first)));
-    assert_eq!(rig.offset(EARLIEST), row.low_watermark, "what was deleted stays deleted");
+    assert_eq!(rig.offset(EARLIEST), row.low_watermark, "deleted records must stay deleted");
     rig.wait_for_more("after the deletion");
 }
 
-/// Rule: R21. What checkpoints say is of logs that somebody may take over.
+/// R21: Checkpoints describe only the logs that another broker may still take over.
 #[test]
-fn checkpoints_forget_logs_that_are_gone() {
+fn checkpoints_drop_deleted_partitions() {
     let settings = vec![("remote.wal.retention.ms", "2000".to_owned())];
     let cluster = Cluster::started(6, &Shape { brokers: 1, settings, ..Shape::default() });
     let history = History::new();
     for (topic, records_max) in [("orders", u64::MAX), ("returns", 100)] {
         let kafka = Kafka::new(topic, &cluster.hosts());
         let creating = async move { kafka.create_topic(topic, 1, 1, &[("remote.wal.ack", "object")]).await };
-        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
         let writing = Writing { records_max, ..Writing::steady(&(topic.to_owned(), 0), topic, Promise::All) };
         let kafka = Kafka::new(topic, &cluster.hosts());
         cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), writing, cluster.world.random()));
     }
-    // Partitions whose ends they tell, and those whose logs.
+    // Counts the partitions for which a checkpoint has an end offset, and those for which it has log state.
     let told = || {
         let checkpoints = cluster.bucket.keys().into_iter().filter(|key| key.as_str().contains("/checkpoint-"));
         let says = checkpoints.filter_map(|key| decode(&cluster.bucket.object(&key)?));
@@ -210,7 +215,7 @@ fn checkpoints_forget_logs_that_are_gone() {
     assert_eq!(told(), Some((2, 2)));
     let kafka = Kafka::new("deleting", &cluster.hosts());
     let deleting = async move { kafka.delete_topic("returns").await };
-    cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("a topic is deleted");
+    cluster.world.block_on(&cluster.outside, MINUTE, deleting).expect("topic deletion timed out");
     cluster.world.run_for(10 * SECOND);
     assert_eq!(told(), Some((1, 1)));
 }

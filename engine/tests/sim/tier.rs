@@ -1,5 +1,5 @@
-//! Tiered storage: records move from the leader's disk to the slow store and leave both in time, while they are written and read, and
-//! while brokers die.
+//! Tiered storage: segments move from the leader's disk to remote storage and expire from both, under concurrent
+//! writes, reads and broker crashes.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_engine::tiered_storage::TierIndex;
-use sakia_io::sim::Crash;
+use sakia_io::sim::{Crash, sample_seeds};
 use sakia_io::{sleep, wall_clock_ms};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression, NewRecord};
@@ -30,11 +30,11 @@ use crate::{checks, producer, trace};
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 
-/// Small segments, of which two stay on the disks.
+/// Topic configs for small segments, two of which are retained locally.
 pub const TIERED: &[(&str, &str)] =
     &[("remote.storage.enable", "true"), ("segment.bytes", "20000"), ("local.retention.bytes", "40000")];
 
-/// A cluster with a slow store, and a topic `cold` that is written all the time.
+/// A cluster with tiered storage and a continuously written topic named `cold`.
 pub struct Rig {
     pub cluster: Cluster,
     pub history: Rc<History>,
@@ -70,7 +70,8 @@ impl Rig {
         Self::on_some(seed, (brokers, brokers), configs, more)
     }
 
-    /// So many brokers, and replicas on so many of them.
+    /// Starts `brokers` brokers and creates the topic with `replicas` replicas. `configs` overrides topic configs, and
+    /// `broker_configs` overrides broker configs.
     pub fn on_some(
         seed: u64,
         (brokers, replicas): (usize, usize),
@@ -93,9 +94,9 @@ impl Rig {
         let usual = TIERED.iter().filter(|(name, _)| !configs.iter().any(|(other, _)| other == name));
         let configs: Vec<(&'static str, &'static str)> = usual.chain(configs).copied().collect();
         let kafka = Kafka::new("admin", &cluster.hosts());
-        let replicas = i16::try_from(replicas).expect("a few");
+        let replicas = i16::try_from(replicas).expect("value fits the target type");
         let creating = async move { kafka.create_topic("cold", 1, replicas, &configs).await };
-        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("a topic is created");
+        cluster.world.block_on(&cluster.outside, MINUTE, creating).expect("topic creation timed out");
         let place = ("cold".to_owned(), 0);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
         let rig = Self { cluster, history: History::new(), place };
@@ -103,7 +104,7 @@ impl Rig {
         rig
     }
 
-    /// Has a partition written all the time.
+    /// Starts a continuous producer on a partition.
     pub fn write(&self, place: &Place) {
         let writing = Writing { value_bytes: 100..400, ..Writing::steady(place, "w0", Promise::All) };
         let kafka = Kafka::new("w0", &self.cluster.hosts());
@@ -111,15 +112,15 @@ impl Rig {
         self.cluster.spawn_awaited(&self.history, running);
     }
 
-    /// What the leader answers for a special timestamp.
+    /// Returns the leader's ListOffsets result for `timestamp`.
     pub fn offset(&self, timestamp: i64) -> i64 {
         self.offset_of(&self.place, timestamp)
     }
 
-    /// The same of another partition.
+    /// Like [`Self::offset`], for any partition.
     pub fn offset_of(&self, place: &Place, timestamp: i64) -> i64 {
         let (kafka, (topic, partition)) = (Kafka::new("asking", &self.cluster.hosts()), place.clone());
-        let partition = usize::try_from(partition).expect("not negative");
+        let partition = usize::try_from(partition).expect("index is not negative");
         let asked = self.cluster.world.block_on(&self.cluster.outside, MINUTE, async move {
             loop {
                 let _ = kafka.refresh(&[&topic]).await;
@@ -129,17 +130,17 @@ impl Rig {
                 }
             }
         });
-        asked.expect("the leader answers")
+        asked.expect("leader should respond")
     }
 
-    /// Sends a batch until it is acknowledged. Gives where it stands.
+    /// Produces a batch, retrying until it is acknowledged. Returns its base offset.
     fn send(&self, records: &Bytes) -> i64 {
         let (kafka, records) = (Kafka::new("again", &self.cluster.hosts()), records.clone());
         let sending = async move { kafka.send("cold", &records).await };
-        self.cluster.world.block_on(&self.cluster.outside, MINUTE, sending).expect("somebody leads")
+        self.cluster.world.block_on(&self.cluster.outside, MINUTE, sending).expect("partition should have a leader")
     }
 
-    /// Lets time pass until the leader's disk no longer has the first records.
+    /// Waits until the leader's local log start offset exceeds `above`.
     pub fn wait_for_local_start(&self, above: i64) {
         for _ in 0..120 {
             if self.offset(EARLIEST_LOCAL) > above {
@@ -147,18 +148,21 @@ impl Rig {
             }
             self.cluster.world.run_for(SECOND);
         }
-        panic!("segments below {above} stay on the disk; {} objects in the store", self.cluster.tier.keys().len());
+        panic!(
+            "the local log start offset did not pass {above}; tiered storage has {} objects",
+            self.cluster.tier.keys().len()
+        );
     }
 
-    /// Lets time pass until a hundred more records are acknowledged: somebody leads.
+    /// Waits until 100 more records are acknowledged, which shows that the partition has a leader.
     pub fn wait_for_more(&self, seed: u64) {
         let acknowledged = || self.history.with(&self.place, |partition| partition.acknowledged);
         let before = acknowledged();
         let goes_on = self.cluster.world.run_until(MINUTE, |_| acknowledged() > before + 100);
-        goes_on.unwrap_or_else(|stalled| panic!("seed {seed}: nobody leads: {stalled}"));
+        goes_on.unwrap_or_else(|stalled| panic!("seed {seed}: no leader is accepting writes: {stalled}"));
     }
 
-    /// A new consumer reads everything that there is, from the first offset on.
+    /// Reads the whole log with a new consumer.
     pub fn read_all(&self, source: Source) {
         self.read_as("reader", source);
     }
@@ -168,12 +172,12 @@ impl Rig {
         let kafka = Kafka::new(client, &self.cluster.hosts());
         let consumer = Consumer::new(kafka, self.history.clone(), &self.place, source);
         consumer.position.set(start);
-        // Where retention took records before, it may take more at any time.
+        // If retention has already deleted records, it may delete more during the read.
         consumer.may_skip.set(start > 0);
         let reading = self.cluster.world.spawn_client(&self.cluster.outside, consumer.clone().run());
         let reached = self.cluster.world.run_until(MINUTE, |_| consumer.position.get() >= end);
         if let Err(stalled) = reached {
-            panic!("{} stands at {} of {start}..{end}: {stalled}", consumer.name(), consumer.position.get());
+            panic!("{} is stuck at offset {} of {start}..{end}: {stalled}", consumer.name(), consumer.position.get());
         }
         drop(reading);
     }
@@ -182,32 +186,35 @@ impl Rig {
         let kafka = Kafka::new("altering", &self.cluster.hosts());
         let topic = self.place.0.clone();
         let altering = async move { kafka.alter_topic(&topic, name, value).await };
-        self.cluster.world.block_on(&self.cluster.outside, MINUTE, altering).expect("a setting is changed");
+        self.cluster.world.block_on(&self.cluster.outside, MINUTE, altering).expect("config change timed out");
     }
 
     fn delete_topic(&self) {
         let kafka = Kafka::new("admin", &self.cluster.hosts());
         let deleting = async move { kafka.delete_topic("cold").await };
-        self.cluster.world.block_on(&self.cluster.outside, MINUTE, deleting).expect("a topic is deleted");
+        self.cluster.world.block_on(&self.cluster.outside, MINUTE, deleting).expect("topic deletion timed out");
     }
 
-    /// Lets time pass until the store holds nothing.
+    /// Waits until tiered storage is empty.
     fn wait_until_empty(&self) {
         let gone = self.cluster.world.run_until(3 * MINUTE, |_| self.cluster.tier.keys().is_empty());
-        gone.unwrap_or_else(|_| panic!("{:?} stay in the store", self.cluster.tier.keys()));
+        gone.unwrap_or_else(|_| panic!("objects remain in tiered storage: {:?}", self.cluster.tier.keys()));
     }
 
-    /// Lets time pass until so many requests more have changed the store, or looked whether they did.
+    /// Waits until tiered storage has received `count` more PUT, LIST or DELETE requests.
     fn wait_for_requests(&self, count: u64) {
         let sent = || {
             let ledger = self.cluster.tier.ledger();
             [Verb::Put, Verb::List, Verb::Delete].map(|verb| ledger.attempts(verb)).iter().sum::<u64>()
         };
         let next = sent() + count;
-        self.cluster.world.run_until(MINUTE, |_| sent() >= next).expect("segments come and go");
+        self.cluster
+            .world
+            .run_until(MINUTE, |_| sent() >= next)
+            .expect("segments should be copied and deleted continuously");
     }
 
-    /// Lets time pass until another event was written to the metadata topic, be it by its leader alone.
+    /// Waits until a leader of the metadata topic appends another event, which need not be committed yet.
     pub fn wait_for_event(&self) {
         let written = || self.cluster.metric("kafka_server_brokertopicmetrics_messagesin_total", TIER_METADATA_TOPIC);
         let before = written();
@@ -217,22 +224,22 @@ impl Rig {
             }
             self.cluster.world.run_for(Duration::from_millis(1));
         }
-        panic!("nobody tells of segments any more");
+        panic!("no remote segment metadata event was written");
     }
 
-    /// What brokers told each other of segments, by the partitions of the metadata topic.
+    /// Returns the events in each partition of the metadata topic.
     pub fn events(&self) -> Vec<Vec<TierEvent>> {
         let kafka = Kafka::new("auditor", &self.cluster.hosts());
         let reading = async move { kafka.records(TIER_METADATA_TOPIC).await };
-        let logs = self.cluster.world.block_on(&self.cluster.outside, MINUTE, reading).expect("events are read");
-        let event = |(_, value): (_, Vec<u8>)| decode(&value.into()).expect("brokers write events").1;
+        let logs = self.cluster.world.block_on(&self.cluster.outside, MINUTE, reading).expect("read timed out");
+        let event = |(_, value): (_, Vec<u8>)| decode(&value.into()).expect("metadata event should be valid").1;
         logs.into_iter().map(|log| log.into_iter().map(event).collect()).collect()
     }
 
-    /// Each record was in one segment at most at any time, of those that may be read.
+    /// Asserts that readable remote segments never overlapped at any point in the event history.
     pub fn check_owners(&self) {
         let events = self.events();
-        assert!(events.iter().any(|log| !log.is_empty()), "something was copied");
+        assert!(events.iter().any(|log| !log.is_empty()), "a segment should have been tiered");
         for log in events {
             let mut index = TierIndex::default();
             for (event, at) in log.into_iter().zip(0..) {
@@ -244,11 +251,12 @@ impl Rig {
         }
     }
 
-    /// What stands in the store is what the leader knows of, whole.
+    /// Asserts that tiered storage holds only complete segments, and that their number and size match the leader's
+    /// metrics.
     pub fn check_store(&self) {
         let mut segments: BTreeMap<String, (Vec<String>, u64)> = BTreeMap::new();
         for key in self.cluster.tier.keys() {
-            let (segment, object) = key.as_str().rsplit_once('/').expect("objects lie in the folder of their segment");
+            let (segment, object) = key.as_str().rsplit_once('/').expect("key should contain a segment prefix");
             let (objects, bytes) = segments.entry(segment.to_owned()).or_default();
             if object != "contents" {
                 let length = self.cluster.tier.object(&key).map_or(0, |object| object.len());
@@ -263,11 +271,11 @@ impl Rig {
         }
         let known =
             |name: &str| self.cluster.metric(&format!("kafka_server_brokertopicmetrics_remotelog{name}"), "cold");
-        assert_eq!(u64::try_from(segments.len()).expect("a few"), known("metadatacount"));
+        assert_eq!(u64::try_from(segments.len()).expect("value fits the target type"), known("metadatacount"));
         assert_eq!(segments.values().map(|(_, bytes)| bytes).sum::<u64>(), known("sizebytes"));
     }
 
-    /// Ends the writer, and sees that everything it was told of is read.
+    /// Stops the producer and asserts that every acknowledged record is readable.
     pub fn finish(&mut self) {
         self.cluster.heal();
         self.cluster.end_clients(&self.history);
@@ -276,25 +284,28 @@ impl Rig {
         let (start, end) = (self.offset(EARLIEST), self.offset(LATEST));
         self.history.with(&self.place, |partition| {
             let lost = (start..end).find(|offset| !partition.committed.contains_key(offset));
-            assert_eq!(lost, None, "every committed record was read or acknowledged");
+            assert_eq!(lost, None, "every offset should have been read or acknowledged");
             let above = partition.committed.keys().next_back();
-            assert!(above.is_none_or(|last| *last < end), "an acknowledged record is gone");
+            assert!(above.is_none_or(|last| *last < end), "an acknowledged record was lost");
         });
     }
 }
 
 #[test]
-fn records_are_read_from_the_first_on_while_they_leave_the_disks() {
-    for seed in 1..=3 {
+fn whole_log_is_readable_while_segments_are_tiered() {
+    for seed in sample_seeds(1..=3) {
         let mut rig = Rig::new(seed, 2, &[]);
         rig.wait_for_local_start(100);
-        assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: nothing is deleted");
+        assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: no records should be deleted");
         let (local, tiered) = (rig.offset(EARLIEST_LOCAL), rig.offset(LATEST_TIERED));
         assert!(
             tiered >= local - 1,
-            "seed {seed}: what left the disk, from {local} on, is in the store up to {tiered}"
+            "seed {seed}: the local log starts at {local}, but tiered storage ends at {tiered}"
         );
-        assert!(rig.offset(EARLIEST_PENDING_UPLOAD) > tiered, "seed {seed}: the next one is copied next");
+        assert!(
+            rig.offset(EARLIEST_PENDING_UPLOAD) > tiered,
+            "seed {seed}: the next upload should follow the last tiered offset"
+        );
         rig.read_all(Source::Leader);
         rig.read_all(Source::Follower);
         rig.finish();
@@ -302,8 +313,8 @@ fn records_are_read_from_the_first_on_while_they_leave_the_disks() {
 }
 
 #[test]
-fn whoever_leads_next_serves_what_earlier_leaders_copied() {
-    for seed in 1..=3 {
+fn new_leader_serves_segments_tiered_by_earlier_leaders() {
+    for seed in sample_seeds(1..=3) {
         let mut rig = Rig::new(seed, 3, &[]);
         for round in 1..=3 {
             rig.wait_for_local_start(round * 200);
@@ -319,7 +330,7 @@ fn whoever_leads_next_serves_what_earlier_leaders_copied() {
 }
 
 #[test]
-fn a_leader_does_not_say_where_the_store_ends_before_it_has_read_the_events() {
+fn tiered_offsets_are_unavailable_until_metadata_is_loaded() {
     let mut rig = Rig::on_some(1, (2, 1), &[], &[]);
     rig.wait_for_local_start(100);
     rig.cluster.end_clients(&rig.history);
@@ -336,11 +347,11 @@ fn a_leader_does_not_say_where_the_store_ends_before_it_has_read_the_events() {
         rig.cluster.world.run_for(3 * SECOND);
     }
     rig.cluster.start_broker(leader);
-    assert!(rig.offset(EARLIEST_LOCAL) > 100, "it leads, and knows its disk");
+    assert!(rig.offset(EARLIEST_LOCAL) > 100, "the leader should know its local log start offset");
     for special in specials {
         let kafka = Kafka::new("early", &[rig.cluster.brokers[leader].machine.name()]);
         let asking = async move { kafka.offset("cold", 0, special).await };
-        let answer = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, asking).expect("it answers");
+        let answer = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, asking).expect("request should complete");
         assert!(matches!(answer, Err(Trouble::Code(ErrorCode::OffsetNotAvailable))), "{special}: {answer:?}");
     }
     rig.cluster.start_broker(1 - leader);
@@ -348,8 +359,8 @@ fn a_leader_does_not_say_where_the_store_ends_before_it_has_read_the_events() {
 }
 
 #[test]
-fn a_follower_whose_end_left_the_disks_goes_on_behind_the_store_and_can_lead() {
-    for seed in 1..=3 {
+fn follower_behind_local_log_start_resumes_after_tiered_offsets_and_can_lead() {
+    for seed in sample_seeds(1..=3) {
         let mut rig = Rig::with_spare_broker(seed);
         let (leader, follower) = rig.leader_and_follower();
         rig.cluster.crash_broker(follower, Crash::Kill);
@@ -359,19 +370,27 @@ fn a_follower_whose_end_left_the_disks_goes_on_behind_the_store_and_can_lead() {
         rig.cluster.start_broker(follower);
         checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
         let counted = |what| format!("kafka_server_brokertopicmetrics_buildremotelogauxstate{what}_total");
-        assert!(rig.cluster.metric(&counted("requests"), "cold") > 0, "seed {seed}: it was looked up in the store");
-        assert_eq!(rig.cluster.metric(&counted("errors"), "cold"), 0, "seed {seed}: and found");
+        assert!(
+            rig.cluster.metric(&counted("requests"), "cold") > 0,
+            "seed {seed}: the follower should build its state from tiered storage"
+        );
+        assert_eq!(
+            rig.cluster.metric(&counted("errors"), "cold"),
+            0,
+            "seed {seed}: building the state should not fail"
+        );
         rig.cluster.crash_broker(leader, Crash::Kill);
         rig.cluster.world.run_for(3 * SECOND);
-        assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: its log starts where the other's did");
+        assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: the log start offset should not change");
         rig.read_all(Source::Leader);
         rig.finish();
     }
 }
 
-/// Case s3-2, and remote-wal-3: what may not be read is not taken for missing. Else the log would go on without its leaderships and producers.
+/// Cases s3-2 and remote-wal-3: an object to which access is denied is not treated as missing. Otherwise the follower
+/// would continue without its leader epochs and producer state.
 #[test]
-fn a_follower_waits_for_a_store_that_denies_access_and_then_lacks_nothing() {
+fn follower_retries_denied_access_to_tiered_storage() {
     let mut rig = Rig::with_spare_broker(4);
     let (_, follower) = rig.leader_and_follower();
     rig.cluster.crash_broker(follower, Crash::Kill);
@@ -380,28 +399,34 @@ fn a_follower_waits_for_a_store_that_denies_access_and_then_lacks_nothing() {
     rig.cluster.tier.change_faults(|faults| faults.reach = Reach::Denied);
     rig.cluster.start_broker(follower);
     rig.cluster.world.run_for(15 * SECOND);
-    assert!(!checks::all_in_sync(&rig.cluster, std::slice::from_ref(&rig.place)), "it lacks what only the store has");
+    assert!(
+        !checks::all_in_sync(&rig.cluster, std::slice::from_ref(&rig.place)),
+        "the follower cannot be in sync without the remote state"
+    );
     rig.cluster.tier.change_faults(|faults| faults.reach = Reach::Up);
     checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
     let counted = |what| format!("kafka_server_brokertopicmetrics_buildremotelogauxstate{what}_total");
-    assert!(rig.cluster.metric(&counted("requests"), "cold") > 0, "it was looked up in the store");
-    assert_eq!(rig.cluster.metric(&counted("errors"), "cold"), 0, "and found");
+    assert!(
+        rig.cluster.metric(&counted("requests"), "cold") > 0,
+        "the follower should build its state from tiered storage"
+    );
+    assert_eq!(rig.cluster.metric(&counted("errors"), "cold"), 0, "building the state should not fail");
     rig.finish();
 }
 
-/// Its original is older than all that the next leader got from the one before.
+/// The original batch is older than everything that the new leader has replicated.
 #[test]
-fn a_batch_that_is_sent_again_to_a_leader_that_began_behind_the_store_stands_there_once() {
+fn retry_of_tiered_batch_to_new_leader_is_deduplicated() {
     let mut rig = Rig::with_spare_broker(1);
     let kafka = Kafka::new("again", &rig.cluster.hosts());
     let encoding = async move {
-        let (id, epoch) = kafka.producer_id().await.expect("every broker is up");
+        let (id, epoch) = kafka.producer_id().await.expect("request should succeed");
         let (id, epoch) = (ProducerId::new(id), ProducerEpoch::new(epoch));
         let builder =
             BatchBuilder::new(Compression::None).producer(BatchProducer { id, epoch, base_sequence: Some(0) });
         producer::encode(builder, &[Bytes::from_static(b"again:0 value")])
     };
-    let records = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, encoding).expect("it is answered");
+    let records = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, encoding).expect("request should complete");
     let stands = rig.send(&records);
     let (leader, follower) = rig.leader_and_follower();
     rig.cluster.crash_broker(follower, Crash::Kill);
@@ -412,12 +437,12 @@ fn a_batch_that_is_sent_again_to_a_leader_that_began_behind_the_store_stands_the
     assert!(rig.cluster.metric("kafka_server_brokertopicmetrics_buildremotelogauxstaterequests_total", "cold") > 0);
     rig.cluster.crash_broker(leader, Crash::Kill);
     rig.wait_for_more(1);
-    assert!(rig.offset(EARLIEST_LOCAL) > stands, "the new leader does not have it");
+    assert!(rig.offset(EARLIEST_LOCAL) > stands, "the new leader should not have the original batch locally");
     assert_eq!(rig.send(&records), stands);
 }
 
 #[test]
-fn retention_counts_both_tiers_and_a_deleted_topic_leaves_nothing() {
+fn retention_counts_both_tiers_and_topic_deletion_removes_remote_segments() {
     let rig = Rig::new(1, 2, &[("retention.bytes", "200000")]);
     rig.wait_for_local_start(100);
     for _ in 0..60 {
@@ -432,13 +457,16 @@ fn retention_counts_both_tiers_and_a_deleted_topic_leaves_nothing() {
     };
     rig.cluster.world.run_for(10 * SECOND);
     let (start, stored) = (rig.offset(EARLIEST), kept(&rig));
-    assert!(start > 0, "old segments go");
+    assert!(start > 0, "retention should have deleted segments");
     assert!((120_000..260_000).contains(&stored), "{stored} bytes are kept");
     rig.read_all(Source::Leader);
     let first = rig.offset(0);
-    assert!((start..=rig.offset(EARLIEST)).contains(&first), "{first} is the first record since the beginning of time");
+    assert!(
+        (start..=rig.offset(EARLIEST)).contains(&first),
+        "timestamp 0 should resolve to the log start offset, not {first}"
+    );
     rig.cluster.end_clients(&rig.history);
-    assert!(rig.offset(LARGEST) >= rig.offset(EARLIEST_LOCAL), "time went on");
+    assert!(rig.offset(LARGEST) >= rig.offset(EARLIEST_LOCAL), "the largest timestamp should be in the local log");
     rig.delete_topic();
     rig.wait_until_empty();
     rig.cluster.world.run_for(SECOND);
@@ -452,7 +480,7 @@ fn retention_counts_both_tiers_and_a_deleted_topic_leaves_nothing() {
 }
 
 #[test]
-fn a_topic_that_is_deleted_while_nobody_leads_it_leaves_the_store_once_it_is_old() {
+fn segments_of_topic_deleted_without_leader_are_removed_after_grace_period() {
     let mut rig = Rig::on_some(1, (3, 1), &[], &[]);
     rig.wait_for_local_start(100);
     rig.cluster.end_clients(&rig.history);
@@ -461,27 +489,29 @@ fn a_topic_that_is_deleted_while_nobody_leads_it_leaves_the_store_once_it_is_old
     rig.delete_topic();
     rig.cluster.start_broker(leader);
     rig.cluster.world.run_for(10 * SECOND);
-    assert!(!rig.cluster.tier.keys().is_empty(), "a controller may have forgotten the topic");
+    assert!(!rig.cluster.tier.keys().is_empty(), "segments must be kept in case the controller lost metadata");
     rig.cluster.tier.age(Duration::from_hours(8 * 24));
-    // The first broker looks when it begins.
+    // The first broker scans for orphaned objects at startup.
     rig.cluster.crash_broker(0, Crash::Kill);
     rig.cluster.start_broker(0);
     rig.wait_until_empty();
     rig.cluster.world.run_for(SECOND);
     for node in &rig.cluster.brokers {
-        let left = node.machine.disk().names(format!("{FOLDER}/remote-log-index-cache")).expect("there is a folder");
-        assert!(left.is_empty(), "broker {} still knows segments: {left:?}", node.id);
+        let left =
+            node.machine.disk().names(format!("{FOLDER}/remote-log-index-cache")).expect("index cache should exist");
+        assert!(left.is_empty(), "broker {} still caches segment indexes: {left:?}", node.id);
     }
 }
 
 #[test]
-fn who_asks_for_a_time_that_the_disk_has_does_not_wait_behind_those_who_need_the_store() {
+fn local_timestamp_lookup_is_not_blocked_by_remote_lookups() {
     let rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(300);
     rig.cluster.tier.change_faults(|faults| faults.reach = Reach::Down);
     rig.cluster.world.run_for(SECOND);
     let asking = async { wall_clock_ms() };
-    let lately = rig.cluster.world.block_on(&rig.cluster.outside, SECOND, asking).expect("at once");
+    let lately =
+        rig.cluster.world.block_on(&rig.cluster.outside, SECOND, asking).expect("task should complete immediately");
     rig.cluster.world.run_for(SECOND);
     rig.cluster.end_clients(&rig.history);
     for number in 0..8 {
@@ -492,14 +522,14 @@ fn who_asks_for_a_time_that_the_disk_has_does_not_wait_behind_those_who_need_the
     rig.cluster.world.run_for(SECOND);
     let (began, local_start) = (rig.cluster.world.now(), rig.offset(EARLIEST_LOCAL));
     for time in [lately, LARGEST] {
-        assert!(rig.offset(time) > local_start, "{time}: the disk has it");
+        assert!(rig.offset(time) > local_start, "timestamp {time} should resolve in the local log");
     }
     let took = rig.cluster.world.now() - began;
     assert!(took < SECOND, "{took:?}");
 }
 
 #[test]
-fn what_clients_are_charged_for_is_what_the_store_was_asked_for() {
+fn cost_attribution_matches_object_store_requests() {
     let mut rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(300);
     let before = rig.cluster.tier.ledger();
@@ -508,41 +538,41 @@ fn what_clients_are_charged_for_is_what_the_store_was_asked_for() {
     rig.read_as("billing", Source::Leader);
     rig.read_as("search", Source::Follower);
     rig.cluster.tier.change_faults(|faults| faults.slow_downs_per_mille = 0);
-    // What was read ahead arrives.
+    // Let prefetches complete.
     rig.cluster.world.run_for(3 * SECOND);
     let read = rig.cluster.tier.ledger().since(&before);
     let requests = "kafka_server_remote_fetch_requests_total";
     let bytes = "kafka_server_remote_fetch_bytes_total";
     let errors = "kafka_server_remote_fetch_errors_total";
     let (billing, search) = ("client_id=\"billing\"", "client_id=\"search\"");
-    assert!(of(requests, billing) > 0 && of(requests, search) > 0, "each broker reads for its own");
-    assert_eq!(of(requests, ""), read.attempts(Verb::Get), "every request, those that failed too");
-    assert_eq!(of(bytes, ""), read.received_bytes, "and no byte that did not come");
+    assert!(of(requests, billing) > 0 && of(requests, search) > 0, "both clients should be charged");
+    assert_eq!(of(requests, ""), read.attempts(Verb::Get), "all requests should be counted, including failed ones");
+    assert_eq!(of(bytes, ""), read.received_bytes, "only received bytes should be counted");
     assert_eq!(of(errors, ""), read.of(Verb::Get, StatusClass::ServerError));
-    assert!(of(errors, "throttled") > 0, "some failed");
+    assert!(of(errors, "throttled") > 0, "some requests should have been throttled");
     assert_eq!(of("kafka_server_brokertopicmetrics_remotefetchbytes_total", "cold"), of(bytes, ""));
     rig.finish();
 }
 
 #[test]
-fn of_two_readers_of_a_partition_the_first_pays_and_what_is_in_memory_is_free() {
+fn first_reader_is_charged_and_cached_reads_are_free() {
     let rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(300);
     rig.cluster.end_clients(&rig.history);
-    // Nothing more leaves the disk after that.
+    // Wait until no more local segments are deleted.
     rig.cluster.world.run_for(5 * SECOND);
     rig.read_as("first", Source::Leader);
     rig.read_as("second", Source::Leader);
     let ledger = rig.cluster.tier.ledger();
     for (name, billed) in [("requests", ledger.attempts(Verb::Get)), ("bytes", ledger.received_bytes)] {
         let of = |label: &str| rig.cluster.metric(&format!("kafka_server_remote_fetch_{name}_total"), label);
-        assert!(billed > 0, "the store was read");
+        assert!(billed > 0, "tiered storage should have been read");
         assert_eq!([of("client_id=\"first\""), of("client_id=\"second\""), of("")], [billed, 0, billed], "{name}");
     }
 }
 
 #[test]
-fn a_search_is_charged_to_who_asks_and_the_beginning_of_a_follower_to_the_broker() {
+fn timestamp_lookup_is_charged_to_client_and_follower_bootstrap_to_broker() {
     let mut rig = Rig::with_spare_broker(1);
     let (_, follower) = rig.leader_and_follower();
     rig.cluster.crash_broker(follower, Crash::Kill);
@@ -556,7 +586,7 @@ fn a_search_is_charged_to_who_asks_and_the_beginning_of_a_follower_to_the_broker
     let read = rig.cluster.tier.ledger();
     let of = |name: &str, label: &str| rig.cluster.metric(&format!("kafka_server_{name}_total"), label);
     let (searches, beginnings) = ("client_id=\"asking\"", "client_id=\"__broker__\"");
-    assert_eq!(of("remote_fetch_requests", searches), 2, "which parts there are, and the first one");
+    assert_eq!(of("remote_fetch_requests", searches), 2, "expected one GET for the index and one for the first part");
     assert!(of("remote_fetch_requests", beginnings) > 0);
     assert_eq!(of("remote_fetch_requests", ""), read.attempts(Verb::Get));
     assert_eq!(of("remote_fetch_bytes", ""), read.received_bytes);
@@ -565,22 +595,26 @@ fn a_search_is_charged_to_who_asks_and_the_beginning_of_a_follower_to_the_broker
 }
 
 #[test]
-fn objects_that_belong_to_nothing_go_once_they_are_old_for_the_store() {
+fn orphaned_objects_are_deleted_by_object_store_age() {
     let mut rig = Rig::new(1, 2, &[("retention.ms", "-1")]);
     rig.wait_for_local_start(100);
-    let of_segment = rig.cluster.tier.keys().into_iter().next().expect("something was copied");
-    let (partition, _) = of_segment.as_str().rsplit_once("/0/").expect("a topic, a partition, a segment");
+    let of_segment = rig.cluster.tier.keys().into_iter().next().expect("a segment should have been tiered");
+    let (partition, _) = of_segment.as_str().rsplit_once("/0/").expect("key should contain the partition");
     let id = sakia_protocol::ids::Uuid::from_bytes([5; 16]);
     let late = ObjectKey::new(&format!("{partition}/0/{:020}-{id}/000001", 7));
-    let (cluster, _) = partition.rsplit_once('/').expect("topics lie in a folder of their cluster");
+    let (cluster, _) = partition.rsplit_once('/').expect("key should contain the cluster prefix");
     let gone = ObjectKey::new(&format!("{cluster}/{id}/0/{:020}-{id}/000001", 7));
     let (store, keys) = (rig.cluster.tier.clone(), [late.clone(), gone.clone()]);
     let putting = async move { keys.iter().for_each(|key| store.overwrite(key, Bytes::from_static(b"left"))) };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, putting).expect("at once");
+    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, putting).expect("task should complete immediately");
     let strange = |rig: &Rig| [&late, &gone].map(|key| rig.cluster.tier.object(key).is_some());
     rig.cluster.world.run_for(10 * SECOND);
-    assert_eq!(strange(&rig), [true, true], "a copy may be under way, a controller may have forgotten a topic");
-    // A new leader looks, and a broker that begins.
+    assert_eq!(
+        strange(&rig),
+        [true, true],
+        "recent objects may belong to a running copy or to a topic that the controller lost"
+    );
+    // Restarting both brokers triggers the scans that run on becoming leader and at startup.
     let look = |rig: &mut Rig| {
         for broker in 0..2 {
             rig.cluster.crash_broker(broker, Crash::Kill);
@@ -595,14 +629,14 @@ fn objects_that_belong_to_nothing_go_once_they_are_old_for_the_store() {
     for node in &rig.cluster.brokers {
         node.machine.clock().jump_ms(8 * 24 * 3_600_000);
     }
-    assert_eq!(look(&mut rig), [true, true], "only clocks of brokers say that a week is over");
+    assert_eq!(look(&mut rig), [true, true], "broker clocks alone must not expire objects");
     rig.cluster.tier.age(Duration::from_hours(8 * 24));
     assert_eq!(look(&mut rig), [false, false]);
     rig.finish();
 }
 
 #[test]
-fn a_store_that_is_busy_now_and_then_gets_each_segment_once() {
+fn throttled_store_receives_each_segment_once() {
     let mut rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(100);
     let counted =
@@ -612,14 +646,14 @@ fn a_store_that_is_busy_now_and_then_gets_each_segment_once() {
     rig.cluster.world.run_for(20 * SECOND);
     rig.cluster.tier.change_faults(|faults| faults.slow_downs_per_mille = 0);
     let copied = counted("requests") - before[0];
-    assert!(copied > 10, "{copied} segments were begun");
+    assert!(copied > 10, "only {copied} segment copies were started");
     assert_eq!(counted("errors"), before[1]);
     rig.finish();
 }
 
 /// Case tiering-4.
 #[test]
-fn what_cannot_be_copied_stays_on_the_disk_is_told_of_and_copied_later() {
+fn failed_copy_keeps_local_segment_and_is_logged_and_retried() {
     let mut rig = Rig::new(2, 2, &[]);
     rig.wait_for_local_start(100);
     let of = |rig: &Rig, what: &str| {
@@ -627,25 +661,25 @@ fn what_cannot_be_copied_stays_on_the_disk_is_told_of_and_copied_later() {
     };
     let errors = of(&rig, "errors_total");
     rig.cluster.tier.change_faults(|faults| faults.reach = Reach::Down);
-    // A copy is given up after half a minute.
+    // A copy times out after 30 seconds.
     let told = trace::told_while(|| rig.cluster.world.run_for(70 * SECOND));
-    assert!(of(&rig, "errors_total") > errors + 1, "copies are begun again");
+    assert!(of(&rig, "errors_total") > errors + 1, "failed copies should be retried");
     assert!(told.iter().any(|(_, line)| line.contains("failed to copy or delete remote segments")), "{told:?}");
-    assert!(of(&rig, "lagsegments") > 10, "segments wait");
+    assert!(of(&rig, "lagsegments") > 10, "the copy lag should grow");
     let (local, tiered) = (rig.offset(EARLIEST_LOCAL), rig.offset(LATEST_TIERED));
-    assert!(local <= tiered + 1, "the disk begins at {local}, and the store ends with {tiered}");
+    assert!(local <= tiered + 1, "the local log starts at {local}, but tiered storage ends at {tiered}");
     rig.cluster.tier.change_faults(|faults| faults.reach = Reach::Up);
     rig.wait_for_local_start(rig.offset(LATEST));
     rig.cluster.end_clients(&rig.history);
-    rig.cluster.world.run_until(MINUTE, |_| of(&rig, "lagsegments") == 0).expect("everything is copied");
+    rig.cluster.world.run_until(MINUTE, |_| of(&rig, "lagsegments") == 0).expect("all segments should be copied");
     rig.finish();
 }
 
-/// A copy and a deletion take three and two requests to the store, and two events each. Here leaders die among them again and again, under
-/// load; `tier_steps` has each step by itself.
+/// A copy takes three object store requests and a deletion two, and each writes two metadata events. This test
+/// repeatedly kills the leader between them under load. `tier_steps` covers each step in isolation.
 #[test]
-fn wherever_a_copy_or_a_deletion_ends_nothing_is_lost_or_doubled_and_nothing_stays() {
-    for seed in 1..=2 {
+fn interrupted_copies_and_deletions_leave_no_gaps_overlaps_or_orphans() {
+    for seed in sample_seeds(1..=2) {
         let mut rig = Rig::new(seed, 2, &[("retention.bytes", "100000")]);
         rig.wait_for_local_start(100);
         for (requests, events) in (1..=5).flat_map(|requests| (0..=2).map(move |events| (requests, events))) {
@@ -658,8 +692,8 @@ fn wherever_a_copy_or_a_deletion_ends_nothing_is_lost_or_doubled_and_nothing_sta
             checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
         }
         rig.finish();
-        assert!(rig.offset(EARLIEST) > 0, "seed {seed}: old segments went");
-        // Copies of which nothing is heard are ended after a minute.
+        assert!(rig.offset(EARLIEST) > 0, "seed {seed}: retention should have deleted segments");
+        // Abandoned copies are cleaned up after a minute.
         rig.cluster.world.run_for(2 * MINUTE);
         rig.check_store();
         rig.check_owners();
@@ -667,9 +701,9 @@ fn wherever_a_copy_or_a_deletion_ends_nothing_is_lost_or_doubled_and_nothing_sta
     }
 }
 
-/// A part that was cut short before its segment is whole would be found by whoever reads it, when the disks have it no more.
+/// Without verification, a truncated part would be noticed only by a reader, after the local segment is gone.
 #[test]
-fn a_copy_that_does_not_stand_as_it_was_written_is_not_relied_on() {
+fn copy_with_truncated_part_is_discarded() {
     let mut rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(100);
     let known = rig.cluster.tier.keys();
@@ -677,39 +711,42 @@ fn a_copy_that_does_not_stand_as_it_was_written_is_not_relied_on() {
         let is_new = |key: &ObjectKey| key.as_str().ends_with("/000000") && !known.contains(key);
         rig.cluster.tier.keys().into_iter().find(is_new)
     };
-    rig.cluster.world.run_until(MINUTE, |_| begun(&rig).is_some()).expect("the next segment is copied");
-    let part = begun(&rig).expect("it was there");
-    let bytes = rig.cluster.tier.object(&part).expect("it is listed");
+    rig.cluster.world.run_until(MINUTE, |_| begun(&rig).is_some()).expect("another segment should be copied");
+    let part = begun(&rig).expect("file or object should exist");
+    let bytes = rig.cluster.tier.object(&part).expect("file or object should exist");
     let (tier, shorter) = (rig.cluster.tier.clone(), bytes.slice(..bytes.len() - 1));
     let (spoilt, spoiling) = (part.clone(), async move { tier.overwrite(&part, shorter) });
-    rig.cluster.world.block_on(&rig.cluster.outside, SECOND, spoiling).expect("it takes no time");
+    rig.cluster.world.block_on(&rig.cluster.outside, SECOND, spoiling).expect("task should complete immediately");
     let ended = rig.cluster.world.run_until(3 * MINUTE, |_| !rig.cluster.tier.keys().contains(&spoilt));
-    ended.expect("what came of that copy is deleted");
+    ended.expect("the failed copy should be deleted");
     rig.wait_for_local_start(rig.offset(LATEST));
     rig.read_all(Source::Leader);
     rig.finish();
 }
 
 #[test]
-fn a_topic_leaves_the_store_with_what_its_disks_hold_and_may_come_back() {
+fn tiered_storage_can_be_disabled_and_enabled_again() {
     let mut rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(100);
     rig.alter("remote.log.delete.on.disable", "true");
     rig.alter("remote.storage.enable", "false");
     rig.wait_until_empty();
     let start = rig.offset(EARLIEST);
-    assert!(start > 100 && start == rig.offset(EARLIEST_LOCAL), "it starts at {start}, where the disk begins");
+    assert!(
+        start > 100 && start == rig.offset(EARLIEST_LOCAL),
+        "the log start offset {start} should equal the local log start offset"
+    );
     assert_eq!((rig.offset(LATEST_TIERED), rig.offset(EARLIEST_PENDING_UPLOAD)), (-1, -1));
     rig.read_all(Source::Leader);
     rig.read_all(Source::Follower);
     rig.alter("remote.storage.enable", "true");
     rig.wait_for_local_start(rig.offset(LATEST));
-    assert_eq!(rig.offset(EARLIEST), start, "from here on it is kept in the store");
+    assert_eq!(rig.offset(EARLIEST), start, "records should be tiered again instead of deleted");
     rig.finish();
 }
 
 #[test]
-fn a_topic_that_is_not_copied_any_more_is_read_and_ends_by_its_whole_retention() {
+fn copy_disable_keeps_remote_segments_readable_until_retention() {
     let mut rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(100);
     rig.alter("local.retention.bytes", "-2");
@@ -719,18 +756,18 @@ fn a_topic_that_is_not_copied_any_more_is_read_and_ends_by_its_whole_retention()
     rig.cluster.world.run_for(10 * SECOND);
     assert_eq!((rig.offset(LATEST_TIERED), rig.cluster.tier.ledger().attempts(Verb::Put)), (tiered, copied));
     let lag = rig.cluster.metric("kafka_server_brokertopicmetrics_remotecopylagsegments", "cold");
-    assert_eq!(lag, 0, "nobody is to be told that copies are late");
+    assert_eq!(lag, 0, "no copy lag should be reported while copying is disabled");
     assert_eq!(rig.offset(EARLIEST), 0);
     rig.read_all(Source::Leader);
     rig.alter("retention.bytes", "60000");
     rig.wait_until_empty();
-    assert!(rig.offset(EARLIEST) > tiered, "the log starts where the disk begins");
+    assert!(rig.offset(EARLIEST) > tiered, "the log should start in the local tier");
     rig.finish();
 }
 
-/// Nothing is appended that would close the last segment.
+/// No append arrives that would roll the active segment.
 #[test]
-fn what_a_topic_holds_that_nobody_writes_to_moves_to_the_store_and_ends_in_time() {
+fn idle_topic_is_tiered_and_expires() {
     let rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(100);
     rig.cluster.end_clients(&rig.history);
@@ -739,7 +776,7 @@ fn what_a_topic_holds_that_nobody_writes_to_moves_to_the_store_and_ends_in_time(
     rig.alter("local.retention.ms", "5000");
     rig.wait_for_local_start(end - 1);
     assert_eq!((rig.offset(EARLIEST), rig.offset(LATEST_TIERED)), (0, end - 1));
-    assert_eq!(rig.offset(LARGEST), largest, "the newest record is found there as well");
+    assert_eq!(rig.offset(LARGEST), largest, "the largest timestamp should be found in tiered storage");
     rig.read_all(Source::Leader);
     rig.read_all(Source::Follower);
     rig.alter("retention.ms", "10000");
@@ -748,14 +785,14 @@ fn what_a_topic_holds_that_nobody_writes_to_moves_to_the_store_and_ends_in_time(
 }
 
 #[test]
-fn what_was_deleted_instead_of_copied_is_not_waited_for_once_copying_goes_on() {
+fn copying_resumes_after_segments_deleted_while_it_was_disabled() {
     let mut rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(100);
     rig.alter("local.retention.bytes", "-2");
     rig.alter("remote.log.copy.disable", "true");
     rig.cluster.world.run_for(10 * SECOND);
     let tiered = rig.offset(LATEST_TIERED);
-    // Removing the files takes half a minute.
+    // With this disk latency, deleting the files takes 30 seconds.
     let leader = checks::leader_of(&rig.cluster, &rig.place);
     rig.cluster.brokers[leader].machine.disk().slow(SECOND / 5);
     rig.alter("retention.bytes", "60000");
@@ -764,12 +801,12 @@ fn what_was_deleted_instead_of_copied_is_not_waited_for_once_copying_goes_on() {
     rig.alter("remote.log.copy.disable", "false");
     rig.cluster.world.run_for(2 * SECOND);
     let start = rig.offset(EARLIEST);
-    assert!(start > tiered + 1, "nobody has what lies between {start} and {}", rig.offset(EARLIEST_LOCAL));
+    assert!(start > tiered + 1, "offsets from {start} to {} are in neither tier", rig.offset(EARLIEST_LOCAL));
     rig.finish();
 }
 
 #[test]
-fn copies_and_reads_keep_to_their_quotas() {
+fn copies_and_reads_respect_quotas() {
     let settings = [
         ("remote.log.manager.copy.max.bytes.per.second", "10000"),
         ("remote.log.manager.copy.quota.window.num", "1"),
@@ -781,7 +818,7 @@ fn copies_and_reads_keep_to_their_quotas() {
     let (began, before) = (rig.cluster.world.now(), rig.cluster.tier.ledger());
     rig.cluster.world.run_for(20 * SECOND);
     let sent = rig.cluster.tier.ledger().since(&before).sent_bytes;
-    // One piece may go beyond it.
+    // One part may exceed the quota.
     assert!((50_000..=230_000).contains(&sent), "{sent} bytes were copied in 20 seconds");
     let before = rig.cluster.tier.ledger();
     rig.read_all(Source::Leader);
@@ -794,13 +831,13 @@ fn copies_and_reads_keep_to_their_quotas() {
         assert!((1..20_000).contains(&longest), "{what}: {longest} ms");
     }
     let expired = rig.cluster.metric("kafka_server_delayedremotefetchmetrics_expires_total", "");
-    assert!(expired > 0, "fetches do not wait for the quota for ever");
+    assert!(expired > 0, "throttled fetches should time out");
     rig.finish();
 }
 
-/// Then there is a segment to be copied at any time.
+/// The copy quota ensures that a segment is always waiting to be copied.
 #[test]
-fn old_segments_go_while_more_is_written_than_may_be_copied() {
+fn retention_runs_despite_copy_backlog() {
     let settings =
         [("remote.log.manager.copy.max.bytes.per.second", "5000"), ("remote.log.manager.copy.quota.window.num", "1")];
     let mut rig = Rig::with(1, 2, &[], &settings);
@@ -814,30 +851,33 @@ fn old_segments_go_while_more_is_written_than_may_be_copied() {
     rig.finish();
 }
 
-/// Rule: R21, R22. The bucket alone confirms, its old objects are deleted, and no disk holds the log any more.
+/// R21, R22: The topic uses object acks, its old WAL objects are deleted, and no running broker has the log.
 #[test]
-fn a_broker_with_an_empty_disk_leads_on_behind_the_store_and_the_bucket_keeps_no_more_than_that_lacks() {
+fn empty_broker_leads_from_tiered_storage_and_remaining_wal() {
     let settings = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
-    for seed in 1..=3 {
+    for seed in sample_seeds(1..=3) {
         let mut rig = Rig::on_some(seed, (3, 1), &[("remote.wal.ack", "object")], &settings);
         rig.wait_for_local_start(300);
         rig.cluster.world.run_for(10 * SECOND);
         let (written, kept) = (rig.cluster.metric("sakia_wal_objects_total", ""), objects_left(&rig.cluster));
-        assert!(u64::try_from(kept).expect("a few") * 2 < written, "seed {seed}: {kept} of {written} objects are left");
+        assert!(
+            u64::try_from(kept).expect("value fits the target type") * 2 < written,
+            "seed {seed}: {kept} of {written} objects are left"
+        );
         let gone = checks::leader_of(&rig.cluster, &rig.place);
         rig.cluster.crash_broker(gone, Crash::PowerLoss);
         rig.wait_for_more(seed);
         assert_ne!(checks::leader_of(&rig.cluster, &rig.place), gone);
-        assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: the log starts where it did");
-        assert!(rig.offset(EARLIEST_LOCAL) > 300, "seed {seed}: what the store has stays there");
+        assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: the log start offset should not change");
+        assert!(rig.offset(EARLIEST_LOCAL) > 300, "seed {seed}: tiered records should not be backfilled");
         rig.read_all(Source::Leader);
         rig.finish();
     }
 }
 
-/// Rule: R22. Objects go in their order, and its segment would stay open for a week.
+/// R22: WAL objects are deleted in order, and the quiet topic's segment would otherwise stay open for a week.
 #[test]
-fn one_record_of_a_quiet_topic_does_not_keep_the_objects_of_a_busy_one() {
+fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
     // Each segment waits for two replicated metadata events, so tiering keeps up only if segments are large enough.
     let configs = [("remote.wal.ack", "object"), ("segment.bytes", "60000")];
     let rig = Rig::on_some(1, (2, 1), &configs, &[("remote.wal.retention.ms", "2000")]);
@@ -854,7 +894,7 @@ fn one_record_of_a_quiet_topic_does_not_keep_the_objects_of_a_busy_one() {
             sleep(SECOND).await;
         }
         let mut batch = BatchBuilder::new(Compression::None);
-        // Its timestamp does not keep it either.
+        // A timestamp in the future must not delay the roll either.
         batch.push(NewRecord {
             timestamp_ms: wall_clock_ms() + 3_000_000,
             value: Some(b"one"),
@@ -862,24 +902,32 @@ fn one_record_of_a_quiet_topic_does_not_keep_the_objects_of_a_busy_one() {
         });
         kafka.send("quiet", batch.build().bytes()).await
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, writing).expect("it is acknowledged");
+    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, writing).expect("all records should be acknowledged");
     rig.cluster.world.run_for(30 * SECOND);
     let (written, kept) = (rig.cluster.metric("sakia_wal_objects_total", ""), objects_left(&rig.cluster));
-    assert!(u64::try_from(kept).expect("a few") * 3 < written, "{kept} of {written} objects are left");
-    assert_eq!(rig.offset_of(&("quiet".to_owned(), 0), LATEST_TIERED), 0, "the slow store has its record");
+    assert!(
+        u64::try_from(kept).expect("value fits the target type") * 3 < written,
+        "{kept} of {written} objects are left"
+    );
+    assert_eq!(rig.offset_of(&("quiet".to_owned(), 0), LATEST_TIERED), 0, "the quiet topic's record should be tiered");
 }
 
-/// Rule: R17, R22. Any replica may lead where the bucket confirms, also one that was away until the bucket had deleted what it lacks.
+/// R17, R22: With object acks any replica may lead, even one that was down until the WAL objects it needs were deleted.
 #[test]
-fn a_replica_that_was_away_for_long_leads_on_behind_the_store() {
+fn long_offline_replica_leads_from_tiered_storage() {
     let settings = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", "3")];
-    for seed in 1..=3 {
+    for seed in sample_seeds(1..=3) {
         let mut rig = Rig::on_some(seed, (3, 2), &[("remote.wal.ack", "object")], &settings);
         for _ in 0..2 {
             let leader = checks::leader_of(&rig.cluster, &rig.place);
             let away = checks::assigned(&rig.cluster, &rig.place).into_iter().map(|node| node.id);
             let away = away.filter(|id| *id != rig.cluster.brokers[leader].id).collect::<Vec<_>>()[0];
-            let away = rig.cluster.brokers.iter().position(|node| node.id == away).expect("a broker of this cluster");
+            let away = rig
+                .cluster
+                .brokers
+                .iter()
+                .position(|node| node.id == away)
+                .expect("broker should belong to the cluster");
             rig.cluster.crash_broker(away, Crash::Kill);
             let end = rig.offset(LATEST);
             rig.wait_for_local_start(end + 100);
@@ -888,8 +936,8 @@ fn a_replica_that_was_away_for_long_leads_on_behind_the_store() {
             rig.cluster.start_broker(away);
             rig.wait_for_more(seed);
             assert_eq!(checks::leader_of(&rig.cluster, &rig.place), away, "seed {seed}");
-            assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: the log starts where it did");
-            assert!(rig.offset(EARLIEST_LOCAL) > end, "seed {seed}: it lacks what the store has");
+            assert_eq!(rig.offset(EARLIEST), 0, "seed {seed}: the log start offset should not change");
+            assert!(rig.offset(EARLIEST_LOCAL) > end, "seed {seed}: tiered records should not be backfilled");
             rig.read_all(Source::Leader);
             rig.cluster.start_broker(leader);
             checks::wait_full_isr(&rig.cluster, std::slice::from_ref(&rig.place));
@@ -898,10 +946,11 @@ fn a_replica_that_was_away_for_long_leads_on_behind_the_store() {
     }
 }
 
-/// Rule: R17. What a leader needs lies on its disk and in the bucket; its first run was forgotten, since the store has what that held.
+/// R17: The leader needs only its disk and the remote WAL. Its first WAL epoch was dropped from the metadata once its
+/// records were tiered.
 #[test]
-fn a_slow_store_that_is_away_keeps_nobody_from_leading() {
-    for seed in 1..=3 {
+fn tiered_storage_outage_does_not_block_leadership() {
+    for seed in sample_seeds(1..=3) {
         let mut rig =
             Rig::on_some(seed, (2, 1), &[("remote.wal.ack", "object")], &[("remote.wal.retention.ms", "2000")]);
         let leader = checks::leader_of(&rig.cluster, &rig.place);
@@ -921,28 +970,28 @@ fn a_slow_store_that_is_away_keeps_nobody_from_leading() {
     }
 }
 
-/// Rule: R17. What retention took from the store as well is not waited for.
+/// R17: A new leader does not wait for records that retention has also deleted from tiered storage.
 #[test]
-fn a_store_that_retention_has_emptied_keeps_nobody_from_leading() {
+fn tiered_storage_emptied_by_retention_does_not_block_leadership() {
     let settings = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
-    for seed in 1..=3 {
+    for seed in sample_seeds(1..=3) {
         let mut rig = Rig::on_some(seed, (3, 1), &[("remote.wal.ack", "object")], &settings);
         rig.wait_for_local_start(100);
         rig.alter("local.retention.bytes", "-2");
         rig.alter("retention.bytes", "1");
         rig.cluster.world.run_for(20 * SECOND);
         let (gone, start) = (checks::leader_of(&rig.cluster, &rig.place), rig.offset(EARLIEST));
-        assert!(start > 100, "seed {seed}: old segments went");
+        assert!(start > 100, "seed {seed}: retention should have deleted segments");
         rig.cluster.crash_broker(gone, Crash::PowerLoss);
         rig.wait_for_more(seed);
-        assert!(rig.offset(EARLIEST) >= start, "seed {seed}: what was deleted stays deleted");
+        assert!(rig.offset(EARLIEST) >= start, "seed {seed}: deleted records must stay deleted");
         rig.finish();
     }
 }
 
 #[test]
-fn who_confirms_may_change_while_records_move_to_the_store() {
-    for seed in 1..=3 {
+fn ack_mode_can_change_while_segments_are_tiered() {
+    for seed in sample_seeds(1..=3) {
         let mut rig = Rig::with(seed, 2, &[], &[("remote.wal.retention.ms", "2000")]);
         for (to, above) in [("object", 100), ("replica", 400), ("object", 700)] {
             rig.wait_for_local_start(above);

@@ -1,4 +1,5 @@
-//! `__remote_log_metadata` is changed by others than the leaders of tiered topics: a person gives segments up, retention takes events.
+//! Changes to `__remote_log_metadata` that do not come from the leaders of tiered topics: an operator discards
+//! segments, or events are lost or deleted by retention.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,53 +23,56 @@ use crate::tier::Rig;
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 
-/// The topic has one partition, on one broker.
+/// Broker configs for a metadata topic with one partition and one replica.
 const SINGLE: [(&str, &str); 2] =
     [("remote.log.metadata.topic.num.partitions", "1"), ("remote.log.metadata.topic.replication.factor", "1")];
 
-/// What the topic says of the one partition that is tiered.
+/// Replays the metadata topic and returns the state of the only tiered partition.
 fn index(rig: &Rig) -> (Subject, TierIndex) {
     let kafka = Kafka::new("auditor", &rig.cluster.hosts());
     let reading = async move { kafka.records(TIER_METADATA_TOPIC).await };
-    let events = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, reading).expect("events are read");
+    let events = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, reading).expect("read timed out");
     let (mut index, mut of) = (TierIndex::default(), None);
     for ((_, value), at) in events.into_iter().flatten().zip(0..) {
-        let (subject, event) = decode(&value.into()).expect("brokers write events");
+        let (subject, event) = decode(&value.into()).expect("metadata event should be valid");
         index.take(Offset::new(at), &event, Duration::ZERO);
         of = Some(subject);
     }
-    (of.expect("something was copied"), index)
+    (of.expect("a segment should have been tiered"), index)
 }
 
-/// As `sakia tier repair` tells it.
+/// Marks a segment for deletion, as `sakia tier repair` does.
 fn give_up(rig: &Rig, subject: Subject, segment: &TierSegment) {
     let broker = BrokerId::new(1);
     let change = SegmentChange { id: segment.id, state: SegmentState::DeleteStarted, copied: None, broker };
     let kafka = Kafka::new("repairing", &rig.cluster.hosts());
     let telling = async move {
-        kafka.refresh(&[TIER_METADATA_TOPIC]).await.expect("the topic is known");
-        let partitions = kafka.topic(TIER_METADATA_TOPIC).expect("it exists").partitions;
+        kafka.refresh(&[TIER_METADATA_TOPIC]).await.expect("metadata should be available");
+        let partitions = kafka.topic(TIER_METADATA_TOPIC).expect("metadata should be available").partitions;
         let number = place_of(&subject.key, partitions.len());
-        let leader = kafka.peer(partitions[number.index()].leader.expect("it is led")).expect("its address is known");
-        let value = encode(&subject, &TierEvent::Changed(change), wall_clock_ms()).expect("it is short");
+        let leader = kafka
+            .peer(partitions[number.index()].leader.expect("partition should have a leader"))
+            .expect("broker address should be known");
+        let value = encode(&subject, &TierEvent::Changed(change), wall_clock_ms()).expect("event should encode");
         let request = produce_request(number, &value, wall_clock_ms(), SECOND);
-        let answer = leader.call(&request, 9, MINUTE).await.expect("the leader answers");
+        let answer = leader.call(&request, 9, MINUTE).await.expect("leader should respond");
         assert_eq!(answer.responses[0].partition_responses[0].error_code, 0);
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, telling).expect("it is told");
+    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, telling).expect("metadata write timed out");
 }
 
-/// Where the first batch begins that somebody gets who stands at an offset. Whoever names his zone may be sent to another replica.
+/// Returns the base offset of the first batch that a fetch at `offset` receives. A non-empty `zone` may redirect the
+/// fetch to another replica.
 fn next_batch(rig: &Rig, offset: i64, zone: &str) -> i64 {
     let rack = zone.to_owned();
     let kafka = Kafka::new("reading", &rig.cluster.hosts());
     let reading = async move {
-        let (id, view) = kafka.partition("cold", 0).await.expect("it is known");
-        let mut from = view.leader.expect("it is led");
+        let (id, view) = kafka.partition("cold", 0).await.expect("metadata should be available");
+        let mut from = view.leader.expect("partition should have a leader");
         loop {
             let read =
                 Read { id, partition: 0, offset, leader_epoch: view.leader_epoch, bytes_max: 1 << 16, rack: &rack };
-            let row = kafka.fetch(from, read).await.expect("replicas answer");
+            let row = kafka.fetch(from, read).await.expect("request should complete");
             if row.preferred_read_replica >= 0 {
                 from = row.preferred_read_replica;
             }
@@ -77,22 +81,22 @@ fn next_batch(rig: &Rig, offset: i64, zone: &str) -> i64 {
             }
         }
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, reading).expect("something lies behind it")
+    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, reading).expect("a later batch should exist")
 }
 
 #[test]
-fn what_is_given_up_while_the_next_segment_is_copied_leaves_no_gap() {
+fn segment_discarded_during_next_copy_is_copied_again() {
     let rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(100);
-    // What is given up is still on the disks.
+    // Keep the discarded segment in the local log.
     rig.alter("local.retention.bytes", "4000000");
     rig.cluster.tier.change_faults(|faults| faults.slow = SECOND);
     let (subject, newest) = loop {
         rig.wait_for_event();
         rig.cluster.world.run_for(SECOND / 10);
         let (subject, index) = index(&rig);
-        let newest = index.readable().next_back().expect("something was copied").segment.clone();
-        // The next copy has begun a moment ago, and takes seconds.
+        let newest = index.readable().next_back().expect("a segment should have been tiered").segment.clone();
+        // Stop when the next copy has just started. It takes several seconds.
         if index.len() > index.readable().count() {
             break (subject, newest);
         }
@@ -104,46 +108,51 @@ fn what_is_given_up_while_the_next_segment_is_copied_leaves_no_gap() {
     let (_, index) = index(&rig);
     let segments: Vec<&TierSegment> = index.readable().map(|tiered| &tiered.segment).collect();
     let gap = segments.windows(2).find(|pair| pair[0].next != pair[1].base);
-    assert!(gap.is_none(), "{newest:?} was given up: {gap:?}");
-    assert!(segments.last().is_some_and(|last| last.next > newest.next), "copying goes on");
+    assert!(gap.is_none(), "discarding {newest:?} left a gap: {gap:?}");
+    assert!(segments.last().is_some_and(|last| last.next > newest.next), "copying should continue");
 }
 
 #[test]
-fn where_the_end_of_the_store_was_given_up_readers_go_on_at_the_disk() {
+fn fetch_skips_to_local_log_after_last_remote_segments_are_discarded() {
     let rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(300);
-    // No segment stays on the disks once it is closed, so none is copied again.
+    // Closed segments are deleted locally, so none can be copied again.
     rig.alter("local.retention.bytes", "1");
     rig.cluster.end_clients(&rig.history);
     rig.cluster.world.run_for(10 * SECOND);
     let (subject, index) = index(&rig);
     let segments: Vec<TierSegment> = index.readable().map(|tiered| tiered.segment.clone()).collect();
-    let (last, older) = segments.split_last().expect("something was copied");
+    let (last, older) = segments.split_last().expect("a segment should have been tiered");
     let disk = rig.offset(EARLIEST_LOCAL);
     assert_eq!(last.next.get(), disk);
     give_up(&rig, subject.clone(), last);
     rig.cluster.world.run_for(5 * SECOND);
     assert_eq!((next_batch(&rig, last.base.get(), ""), rig.offset(EARLIEST)), (disk, 0));
-    let (before, older) = older.split_last().expect("many were copied");
+    let (before, older) = older.split_last().expect("several segments should have been tiered");
     give_up(&rig, subject.clone(), before);
     rig.cluster.world.run_for(5 * SECOND);
     let follower = &rig.cluster.brokers[1 - checks::leader_of(&rig.cluster, &rig.place)];
-    assert_eq!(next_batch(&rig, before.base.get(), &follower.machine.name()), disk, "a follower cannot know it");
+    assert_eq!(
+        next_batch(&rig, before.base.get(), &follower.machine.name()),
+        disk,
+        "a fetch from a follower should also skip the gap"
+    );
     older.iter().for_each(|segment| give_up(&rig, subject.clone(), segment));
     rig.cluster.world.run_for(5 * SECOND);
-    assert_eq!(rig.offset(EARLIEST), disk, "nothing lies before it");
+    assert_eq!(rig.offset(EARLIEST), disk, "the log should start in the local tier");
 }
 
-/// The only replica of the topic is killed, and loses half of it.
+/// Kills the only replica of the metadata topic and truncates its log by half.
 fn lose_newest_events(rig: &mut Rig, holder: usize) {
     rig.cluster.crash_broker(holder, Crash::Kill);
     let file = format!("{TIER_METADATA_TOPIC}-0/00000000000000000000.log");
     change(&rig.cluster, holder, &file, |bytes| bytes.truncate(bytes.len() / 2));
 }
 
-/// Their only replica loses them. The leader whose segments they told of has read them, and stands beyond the end of the topic.
+/// The only replica loses the newest events. The partition leader has already read them, so its position is beyond the
+/// end of the metadata topic.
 #[test]
-fn where_the_newest_events_are_lost_segments_are_not_copied_again_and_again() {
+fn lost_metadata_events_do_not_cause_endless_copies() {
     let mut rig = Rig::on_some(1, (2, 2), &[], &SINGLE);
     rig.wait_for_local_start(1500);
     let holder = checks::leader_of(&rig.cluster, &(TIER_METADATA_TOPIC.to_owned(), 0));
@@ -157,11 +166,11 @@ fn where_the_newest_events_are_lost_segments_are_not_copied_again_and_again() {
         }
     }
     let again = copies.iter().find(|(_, times)| **times > 3);
-    assert!(again.is_none(), "{again:?}: the same segment again and again");
+    assert!(again.is_none(), "a segment was copied repeatedly: {again:?}");
     rig.wait_for_local_start(rig.offset(LATEST));
 }
 
-/// Lets time pass until the topic is longer than that.
+/// Waits until the metadata partition's high watermark exceeds `end`.
 fn wait_for_events(rig: &Rig, events: &Place, end: i64) {
     for _ in 0..120 {
         if rig.offset_of(events, LATEST) > end {
@@ -169,24 +178,24 @@ fn wait_for_events(rig: &Rig, events: &Place, end: i64) {
         }
         rig.cluster.world.run_for(SECOND);
     }
-    panic!("no event comes behind {end}");
+    panic!("no event was written after offset {end}");
 }
 
-/// It has read the lost ones, and stands in the midst of those that came in their place.
+/// The isolated broker has read the lost events, so its position is in the middle of the events that replaced them.
 #[test]
-fn a_broker_that_was_cut_off_while_events_were_lost_and_others_came_knows_what_the_store_has() {
+fn isolated_broker_reloads_metadata_after_events_were_replaced() {
     let mut rig = Rig::on_some(1, (2, 2), &[], &SINGLE);
-    // What the lost events told of is still on the disk, and is copied again.
+    // Keep the segments of the lost events in the local log, so that they are copied again.
     rig.alter("local.retention.bytes", "100000000");
     let events = (TIER_METADATA_TOPIC.to_owned(), 0);
     wait_for_events(&rig, &events, 60);
     let holder = checks::leader_of(&rig.cluster, &events);
     rig.cluster.world.network().isolate(&rig.cluster.brokers[1 - holder].machine);
-    // The other one leads everything by then.
+    // Wait until the other broker leads all partitions.
     rig.cluster.world.run_for(5 * SECOND);
     let end = rig.offset_of(&events, LATEST);
     lose_newest_events(&mut rig, holder);
-    // Objects of which nobody tells any more are deleted at once.
+    // Age the objects, so that those without metadata are deleted immediately.
     rig.cluster.tier.age(Duration::from_hours(8 * 24));
     rig.cluster.start_broker(holder);
     wait_for_events(&rig, &events, end);
@@ -199,10 +208,10 @@ fn a_broker_that_was_cut_off_while_events_were_lost_and_others_came_knows_what_t
 }
 
 #[test]
-fn brokers_that_restart_go_on_copying_though_the_first_events_are_deleted() {
+fn copying_continues_after_restart_when_oldest_events_are_deleted() {
     let mut rig = Rig::new(1, 2, &[]);
     rig.wait_for_local_start(100);
-    // Nobody lacks so much after a restart that he needs the store.
+    // Retain enough locally that a restarted follower does not need tiered storage.
     rig.alter("local.retention.bytes", "400000");
     let places: Vec<Place> = (0..2).map(|partition| (TIER_METADATA_TOPIC.to_owned(), partition)).collect();
     let kafka = Kafka::new("altering", &rig.cluster.hosts());
@@ -210,18 +219,19 @@ fn brokers_that_restart_go_on_copying_though_the_first_events_are_deleted() {
         kafka.alter_topic(TIER_METADATA_TOPIC, "segment.bytes", "2000").await;
         kafka.alter_topic(TIER_METADATA_TOPIC, "retention.bytes", "1").await;
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, deleting).expect("settings are changed");
+    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, deleting).expect("config change timed out");
     rig.cluster.world.run_for(20 * SECOND);
     let kafka = Kafka::new("asking", &rig.cluster.hosts());
     let asking = async move {
         let mut starts = Vec::new();
         for partition in 0..2 {
-            starts.push(kafka.offset(TIER_METADATA_TOPIC, partition, EARLIEST).await.expect("its leader answers"));
+            starts.push(kafka.offset(TIER_METADATA_TOPIC, partition, EARLIEST).await.expect("leader should respond"));
         }
         starts
     };
-    let starts = rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, asking).expect("somebody leads");
-    assert!(starts.iter().any(|start| *start > 0), "{starts:?}: events are deleted");
+    let starts =
+        rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, asking).expect("partition should have a leader");
+    assert!(starts.iter().any(|start| *start > 0), "retention should have deleted events: {starts:?}");
     for broker in 0..2 {
         rig.cluster.crash_broker(broker, Crash::Kill);
         rig.cluster.world.run_for(3 * SECOND);

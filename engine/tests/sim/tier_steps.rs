@@ -1,8 +1,9 @@
-//! A leader is killed behind each step of a copy to the slow store, and of a deletion there.
+//! Kills the leader after each step of a segment's copy to tiered storage, and of its deletion.
 //!
-//! Path: one segment of two parts is closed, and nothing else happens → the step → the kill → the store and the events show that it was
-//! this step → the other broker goes on, until the store alone has the records.
-//! Invariant: in the end each record that is kept lies in one segment, and the store holds nothing else.
+//! Each case closes one segment of two parts on an otherwise idle cluster, and kills the leader after the step. It
+//! verifies from the objects and metadata events that the intended step was hit, and lets the other broker continue
+//! until the records are only in tiered storage. In the end, each retained record must be in exactly one segment, with
+//! no other objects left.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use crate::{checks, producer};
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 
-/// Five records fill a segment, and the sixth closes it.
+/// Five records fill a segment, and the sixth rolls it.
 const VALUE_BYTES: usize = 900_000;
 const SEGMENT_BYTES: &str = "5000000";
 const CLOSED_END: i64 = 5;
@@ -32,7 +33,7 @@ const CLOSED_BYTES_MIN: usize = 5 * VALUE_BYTES;
 
 const _: () = assert!(CLOSED_BYTES_MIN > TIER_PART_BYTES);
 
-/// The last thing that a leader has done, in the order of a segment's life.
+/// The last step that the leader completed, in the order of a segment's lifecycle.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Step {
     CopyStartedTold,
@@ -46,7 +47,7 @@ enum Step {
     DeleteFinishedTold,
 }
 
-/// What the store has of the segment.
+/// The objects of the segment that exist in tiered storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stands {
     Nothing,
@@ -56,7 +57,7 @@ enum Stands {
 }
 
 impl Step {
-    /// What a leader leaves that ends behind it: in the store, and as its last event.
+    /// Returns the objects and the last metadata event that a crash after this step leaves behind.
     fn leaves(self) -> (Stands, SegmentState) {
         match self {
             Self::CopyStartedTold => (Stands::Nothing, SegmentState::CopyStarted),
@@ -72,7 +73,7 @@ impl Step {
 }
 
 #[test]
-fn a_kill_behind_any_step_of_a_copy_leaves_no_gap_no_double_and_no_orphan() {
+fn crash_after_any_copy_step_leaves_no_gap_overlap_or_orphan() {
     let steps = [
         Step::CopyStartedTold,
         Step::FirstPartStands,
@@ -87,7 +88,7 @@ fn a_kill_behind_any_step_of_a_copy_leaves_no_gap_no_double_and_no_orphan() {
 }
 
 #[test]
-fn a_kill_behind_any_step_of_a_deletion_leaves_no_gap_no_double_and_no_orphan() {
+fn crash_after_any_deletion_step_leaves_no_gap_overlap_or_orphan() {
     for (step, seed) in [Step::DeleteStartedTold, Step::ObjectsDeleted, Step::DeleteFinishedTold].into_iter().zip(1..) {
         kill_behind(step, seed);
     }
@@ -98,7 +99,7 @@ fn kill_behind(step: Step, seed: u64) {
     rig.cluster.end_clients(&rig.history);
     let places = [rig.place.clone(), (TIER_METADATA_TOPIC.to_owned(), 0), (TIER_METADATA_TOPIC.to_owned(), 1)];
     checks::wait_full_isr(&rig.cluster, &places);
-    // Brokers look through the store when they begin.
+    // Let the brokers finish their startup scan of tiered storage.
     rig.cluster.world.run_for(5 * SECOND);
     let leader = checks::leader_of(&rig.cluster, &rig.place);
     close_segment(&rig);
@@ -114,7 +115,7 @@ fn kill_behind(step: Step, seed: u64) {
 
     rig.alter("local.retention.ms", "1000");
     rig.wait_for_local_start(CLOSED_END);
-    // Copies of which nothing is heard are ended after a minute.
+    // Abandoned copies are cleaned up after a minute.
     rig.cluster.world.run_for(if told == SegmentState::CopyStarted { MINUTE + 2 * SECOND } else { 2 * SECOND });
     check_segments(&rig, step);
     rig.check_owners();
@@ -130,31 +131,31 @@ fn close_segment(rig: &Rig) {
             value.resize(VALUE_BYTES, b'a');
             let values = [Bytes::from(value)];
             let records = producer::encode(BatchBuilder::new(Compression::None), &values);
-            assert_eq!(kafka.send(&place.0, &records).await, offset, "nobody else writes");
+            assert_eq!(kafka.send(&place.0, &records).await, offset, "there should be no other producer");
             history.acknowledged(&place, offset, &values, Promise::All);
         }
     };
-    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, writing).expect("somebody leads");
+    rig.cluster.world.block_on(&rig.cluster.outside, MINUTE, writing).expect("partition should have a leader");
 }
 
-/// Lets time pass until the leader has done a step, and nothing has come of the next one.
+/// Runs until the leader has completed `step`, but before the next step has any effect.
 fn run_to(rig: &Rig, leader: usize, step: Step) {
     let client = rig.cluster.brokers[leader].machine.name();
     let requests = |verb: Verb| rig.cluster.tier.requests(&client, verb);
     let until = |is_reached: &dyn Fn() -> bool| {
         let reached = rig.cluster.world.run_until(MINUTE, |_| is_reached());
-        reached.unwrap_or_else(|stalled| panic!("{step:?} does not come: {stalled}"));
+        reached.unwrap_or_else(|stalled| panic!("{step:?} was not reached: {stalled}"));
     };
     if step >= Step::DeleteStartedTold {
         rig.wait_for_local_start(0);
         let kafka = Kafka::new("altering", &rig.cluster.hosts());
-        // Less than the last record alone. The answer is not waited for: the step may come first.
+        // The limit is smaller than the last record. Do not wait for the response, because the step may happen first.
         let altering = async move { kafka.alter_topic("cold", "retention.bytes", "500000").await };
         rig.cluster.world.spawn_client(&rig.cluster.outside, altering);
     }
     let (left, told) = step.leaves();
     match step {
-        // A request that was sent a moment ago ends with its sender.
+        // A request that has only just been sent is dropped when its sender is killed.
         Step::CopyStartedTold => until(&|| requests(Verb::Put).sent > 0),
         Step::DeleteStartedTold => until(&|| requests(Verb::Delete).sent > 0),
         Step::FirstPartStands | Step::PartsStand | Step::ContentsStand | Step::ObjectsDeleted => {
@@ -167,13 +168,13 @@ fn run_to(rig: &Rig, leader: usize, step: Step) {
         }
         Step::CopyFinishedTold | Step::DeleteFinishedTold => {
             until(&|| stands(rig) == left);
-            // Each look takes some milliseconds.
-            assert!((0..1000).any(|_| last_told(rig, leader) == Some(told)), "{step:?} does not come");
+            // Each poll advances the simulation by a few milliseconds.
+            assert!((0..1000).any(|_| last_told(rig, leader) == Some(told)), "{step:?} was not reached");
         }
     }
 }
 
-/// Only while no second copy was begun.
+/// Returns which objects of the segment exist. The result is valid only until a second copy starts.
 fn stands(rig: &Rig) -> Stands {
     let keys = rig.cluster.tier.keys();
     if keys.iter().any(|key| key.as_str().ends_with("/contents")) {
@@ -186,7 +187,7 @@ fn stands(rig: &Rig) -> Stands {
     }
 }
 
-/// The last event of a broker that is committed.
+/// Returns the state in the broker's last committed metadata event.
 fn last_told(rig: &Rig, broker: usize) -> Option<SegmentState> {
     let broker = BrokerId::new(rig.cluster.brokers[broker].id);
     rig.events().into_iter().flatten().rev().find_map(|event| match event {
@@ -196,7 +197,7 @@ fn last_told(rig: &Rig, broker: usize) -> Option<SegmentState> {
     })
 }
 
-/// Segments follow each other from the start of the log to its end, and none is left halfway.
+/// Asserts that the remote segments cover the log contiguously, and that no copy or deletion is unfinished.
 fn check_segments(rig: &Rig, step: Step) {
     let mut index = TierIndex::default();
     for (event, at) in rig.events().into_iter().flatten().zip(0..) {
@@ -206,6 +207,6 @@ fn check_segments(rig: &Rig, step: Step) {
     let last = (CLOSED_END, CLOSED_END + 1);
     let kept = if step >= Step::DeleteStartedTold { vec![last] } else { vec![(0, CLOSED_END), last] };
     assert_eq!(found, kept, "{step:?}");
-    assert_eq!(index.len(), kept.len(), "{step:?}: every copy and every deletion has ended");
+    assert_eq!(index.len(), kept.len(), "{step:?}: all copies and deletions should have finished");
     assert_eq!(rig.offset(EARLIEST), kept[0].0, "{step:?}");
 }

@@ -1,6 +1,8 @@
-//! A leader that is lost while its followers stand at different offsets: KIP-1176's example, by Kafka's rules (case remote-wal-2).
+//! A leader is lost while its followers have different log end offsets. This is the example from KIP-1176, under
+//! Kafka's replication rules (case remote-wal-2).
 //!
-//! Followers are held back by cutting them off from the leader: a bucket that fails does not, record bytes take its place (R12).
+//! The tests hold a follower back by disconnecting it from the leader. A bucket fault would not work, because
+//! replication falls back to direct mode (R12).
 
 use std::ops::Range;
 use std::time::Duration;
@@ -26,43 +28,51 @@ struct Rig {
 
 impl Rig {
     fn new(seed: u64) -> Self {
-        // Nobody leaves the ISR for being behind.
+        // Keep lagging replicas in the ISR.
         let settings = vec![("replica.lag.time.max.ms", "60000".to_owned())];
         let cluster = Cluster::started(seed, &Shape { brokers: 3, settings, ..Shape::default() });
         let place: Place = ("uneven".to_owned(), 0);
         let kafka = Kafka::new("admin", &cluster.hosts());
         let creating = async move { kafka.create_topic("uneven", 1, 3, &[]).await };
-        cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("a topic is created");
+        cluster.world.block_on(&cluster.outside, PATIENCE, creating).expect("topic creation timed out");
         checks::wait_full_isr(&cluster, std::slice::from_ref(&place));
         Self { cluster, place }
     }
 
-    /// The brokers in the order of their assignment, the leader first.
+    /// Returns the broker indexes in assignment order, with the leader first.
     fn brokers(&self) -> [usize; 3] {
         let kafka = Kafka::new("asking", &self.cluster.hosts());
         let topic = self.place.0.clone();
-        let asking = async move { kafka.partition(&topic, 0).await.expect("metadata is given").1 };
-        let view = self.cluster.world.block_on(&self.cluster.outside, PATIENCE, asking).expect("it is answered");
+        let asking = async move { kafka.partition(&topic, 0).await.expect("metadata should be available").1 };
+        let view =
+            self.cluster.world.block_on(&self.cluster.outside, PATIENCE, asking).expect("request should complete");
         assert_eq!(view.leader, Some(view.replicas[0]));
-        let number =
-            |id: i32| self.cluster.brokers.iter().position(|node| node.id == id).expect("a broker of this cluster");
-        [0, 1, 2].map(|place| number(view.replicas[place]))
+        let number = |id: i32| {
+            self.cluster.brokers.iter().position(|node| node.id == id).expect("broker should belong to the cluster")
+        };
+        [0, 1, 2].map(|position| number(view.replicas[position]))
     }
 
-    /// Writes a record for each offset with acks=1, and sees that it gets it.
+    /// Produces one acks=1 record per offset, and asserts that it is assigned that offset.
     fn write(&self, writer: &'static str, offsets: Range<i64>) {
         let kafka = Kafka::new(writer, &self.cluster.hosts());
         let topic = self.place.0.clone();
         let writing = async move {
             for offset in offsets {
                 let records = encode(BatchBuilder::new(Compression::None), &[value(writer, offset)]);
-                let (id, view) = kafka.partition(&topic, 0).await.expect("metadata is given");
+                let (id, view) = kafka.partition(&topic, 0).await.expect("metadata should be available");
                 let batch = ProducedTo { topic: &topic, id, partition: 0, acks: 1, records: &records };
-                let row = kafka.produce(view.leader.expect("it is led"), batch).await.expect("it is answered");
+                let row = kafka
+                    .produce(view.leader.expect("partition should have a leader"), batch)
+                    .await
+                    .expect("request should complete");
                 assert_eq!((ErrorCode::from_wire(row.error_code), row.base_offset), (ErrorCode::None, offset));
             }
         };
-        self.cluster.world.block_on(&self.cluster.outside, PATIENCE, writing).expect("it is written");
+        self.cluster
+            .world
+            .block_on(&self.cluster.outside, PATIENCE, writing)
+            .expect("all records should be acknowledged");
     }
 
     fn wait_for_end(&self, broker: usize, end: i64) {
@@ -77,7 +87,7 @@ impl Rig {
         self.cluster.world.network().cut(&machine(one), &machine(other));
     }
 
-    /// Waits until somebody else than `before` leads, and gives who.
+    /// Waits for a leader other than `before` and returns its index.
     fn next_leader(&self, before: usize) -> usize {
         let kafka = Kafka::new("waiting", &self.cluster.hosts());
         let (topic, before) = (self.place.0.clone(), self.cluster.brokers[before].id);
@@ -91,8 +101,12 @@ impl Rig {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        let id = self.cluster.world.block_on(&self.cluster.outside, PATIENCE, waiting).expect("another one leads");
-        self.cluster.brokers.iter().position(|node| node.id == id).expect("a broker of this cluster")
+        let id = self
+            .cluster
+            .world
+            .block_on(&self.cluster.outside, PATIENCE, waiting)
+            .expect("another broker should become leader");
+        self.cluster.brokers.iter().position(|node| node.id == id).expect("broker should belong to the cluster")
     }
 }
 
@@ -100,8 +114,8 @@ fn value(writer: &str, offset: i64) -> Bytes {
     Bytes::from(format!("{writer}:{offset}"))
 }
 
-/// Records up to 5 are everywhere, up to 7 on one follower, and up to 10 on the leader alone, which is lost. The end of the follower that is
-/// elected becomes everybody's: it cuts nothing of its own log, whatever the high watermark was.
+/// Kills a leader whose log ends at 10, while one follower ends at 7 and the other at 5. The elected follower does not
+/// truncate, whatever the high watermark was, and all other replicas converge on its log.
 fn lose_the_leader(seed: u64, elected_end: i64) {
     let mut rig = Rig::new(seed);
     let [leader, elected, other] = rig.brokers();
@@ -116,7 +130,7 @@ fn lose_the_leader(seed: u64, elected_end: i64) {
     rig.write("old", 7..10);
     rig.wait_for_end(leader, 10);
     rig.cluster.crash_broker(leader, Crash::Kill);
-    assert_eq!(rig.next_leader(leader), elected, "the first of the ISR in the order of assignment");
+    assert_eq!(rig.next_leader(leader), elected, "the first ISR member in assignment order should be elected");
     rig.wait_for_end(other, elected_end);
     rig.cluster.world.network().heal_all();
     let end = elected_end + 3;
@@ -127,26 +141,28 @@ fn lose_the_leader(seed: u64, elected_end: i64) {
     let expected: Vec<Bytes> = (0..end).map(|offset| value(writer(offset), offset)).collect();
     for broker in [leader, elected, other] {
         rig.wait_for_end(broker, end);
-        let replica = checks::read_replica(&rig.cluster.brokers[broker], &rig.place).expect("it was just read");
+        let replica =
+            checks::read_replica(&rig.cluster.brokers[broker], &rig.place).expect("replica should have a log");
         assert_eq!(replica.values.into_values().collect::<Vec<_>>(), expected, "broker {broker}");
     }
     let kafka = Kafka::new("asking", &rig.cluster.hosts());
-    let asking = async move { kafka.committed_log("uneven", 0).await.expect("the leader answers") };
-    let log = rig.cluster.world.block_on(&rig.cluster.outside, PATIENCE, asking).expect("it is answered");
+    let asking = async move { kafka.committed_log("uneven", 0).await.expect("leader should respond") };
+    let log = rig.cluster.world.block_on(&rig.cluster.outside, PATIENCE, asking).expect("request should complete");
     let ends: Vec<i64> = log.epochs.iter().map(|(_, end)| end.get()).collect();
     assert!(
         ends.starts_with(&[elected_end]) && ends.ends_with(&[end]),
-        "the old leadership ends at {elected_end}, and a later one goes on: {log:?}"
+        "the old leader epoch should end at {elected_end}, followed by a new one: {log:?}"
     );
 }
 
 #[test]
-fn remote_wal_2_the_end_of_the_follower_that_is_elected_is_everybodys() {
+fn remote_wal_2_replicas_truncate_to_elected_followers_log() {
     lose_the_leader(51, 5);
 }
 
-/// KIP-1176 has it discard what lies above the high watermark; a leader of Kafka keeps it, and the other follower gets it.
+/// KIP-1176 discards the records above the high watermark. A Kafka leader keeps them and replicates them to the other
+/// follower.
 #[test]
-fn remote_wal_2_a_follower_that_is_elected_keeps_what_the_other_one_lacks() {
+fn remote_wal_2_elected_follower_keeps_records_above_high_watermark() {
     lose_the_leader(52, 7);
 }
