@@ -422,8 +422,8 @@ async fn request_downloads(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSess
         named.for_each(|slice| expect_write(fetcher, &slice.key, slice.generation));
     }
     let objects = wal.objects.into_iter().map(|object| {
-        let place = fetcher.budget.acquire(u64::from(object.get_end));
-        WantedObject { object, wanted: wanted.clone(), place }
+        let permit = fetcher.budget.acquire(u64::from(object.get_end));
+        WantedObject { object, wanted: wanted.clone(), place: permit }
     });
     let _ = downloads.send(objects.collect()).await;
 }
