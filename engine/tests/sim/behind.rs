@@ -6,8 +6,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_remote::cost::Verb;
 use sakia_io::sim::{Crash, sample_seeds};
+use sakia_remote::cost::Verb;
 
 use crate::cluster::{Cluster, Shape};
 use crate::control::write_all;

@@ -358,7 +358,7 @@ fn check_records(place: &Place, history: &PartitionHistory, replica: &Replica, h
             None => false,
         };
         if let Some(pair) = numbers.windows(2).find(|pair| pair[0] >= pair[1] && !begins_anew(pair[1])) {
-            panic!("{place:?}: record {} of {writer} is followed by {}: duplicated or reordered", pair[0], pair[1]);
+            panic!("{place:?}: {writer} wrote {} and then {}: duplicated or reordered", pair[0], pair[1]);
         }
         if promise.is_some_and(&holds) {
             let expected: Vec<u64> = (0..*sent).collect();

@@ -57,7 +57,7 @@ fn objects_from_before_controller_restore_are_deleted_when_unneeded() {
     for topic in ["orders", "ledger"] {
         write_some(&cluster, topic);
     }
-    let first = incarnations(&cluster).pop_first().expect("something was written");
+    let first = incarnations(&cluster).pop_first().expect("an object should have been uploaded");
     crash_everything(&mut cluster);
     swap(&cluster, "/new", "/old");
     start_everything(&mut cluster);

@@ -23,7 +23,7 @@ fn start_cluster(extra: &[(&'static str, &str)]) -> Cluster {
     Cluster::started(1, &Shape { settings, ..Shape::default() })
 }
 
-/// Commits an offset, lets later commits of another group roll the segment, restarts all brokers and fetches the offset.
+/// Commits an offset, rolls the segment with commits of another group, restarts all brokers and fetches the offset.
 fn assert_committed_offset_survives(broker_configs: &[(&'static str, &str)], topic_configs: &'static [(&str, &str)]) {
     let mut cluster = start_cluster(broker_configs);
     let kafka = Kafka::new("committer", &cluster.hosts());

@@ -228,7 +228,7 @@ fn put_rate_limit_delays_objects_by_at_most_a_quarter_of_fallback_delay() {
         "two brokers uploaded {puts} objects in ten seconds; expected one per 100 ms each"
     );
     assert!(
-        rig.cluster.metric("PUTs above the limit should be counted", "") > 100,
+        rig.cluster.metric("sakia_wal_puts_above_ceiling_total", "") > 100,
         "PUTs above the limit should be counted"
     );
     rig.is_by_reference();
@@ -344,12 +344,12 @@ fn bucket_outage_falls_back_to_direct_replication_and_recovers() {
     rig.run_acknowledged(58);
     assert!(rig.bytes_out() > bytes + 10_000, "replication should fall back to direct mode");
     assert_eq!(
-        rig.cluster.metric("direct replication should count as cross-zone traffic", "records"),
+        rig.cluster.metric("sakia_cross_zone_bytes_total", "records"),
         rig.bytes_out(),
-        "which are billed"
+        "direct replication should count as cross-zone traffic"
     );
     assert!(rig.references_out() < references + 50, "references were sent during the outage");
-    assert!(rig.cluster.metric("the metrics should show the fallback", "") > 0, "the page shows the fallback");
+    assert!(rig.cluster.metric("sakia_wal_fallback_partitions", "") > 0, "the metrics should show the fallback");
     let waits = (0..20).any(|_| {
         rig.run_for(Duration::from_millis(50));
         rig.cluster.metric("sakia_wal_queued_bytes", "plain") > 0
