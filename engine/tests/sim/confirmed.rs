@@ -119,7 +119,7 @@ impl Confirmed {
         };
         assert!(
             are_there,
-            "{place:?} at offset {base} ({:?}) was acknowledged but is missing from the remote WAL, at {:?}",
+            "{place:?} at offset {base} ({:?}) was acknowledged while missing from the remote WAL, at {:?}",
             values.first().map(|value| name_of(value)),
             now().as_duration()
         );

@@ -192,7 +192,7 @@ mutation_tests! {
 
     detects_reuse_of_leased_chunk:
         ChunkReused within 60 seeds of Steered(places::much_is_lent_to_a_slow_bucket),
-        breaks [BAD_OBJECT, "received corrupt batches", "has no batch where one must be", NOT_HELD];
+        breaks [BAD_OBJECT, "received corrupt batches", "contains an invalid batch header", NOT_HELD];
 
     detects_slice_spanning_leader_epochs:
         SliceOverEpochEnd within 60 seeds of Steered(objects::a_leader_dies_before_the_bucket_has_the_log),
