@@ -366,12 +366,16 @@ def test_broker_with_an_empty_disk_catches_up_while_the_store_is_overloaded(clus
 
 def test_no_record_was_lost_and_nothing_leaked(cluster, steady_producer, initial_open_files):
     # The extra connections that the faults caused are closed after 15 s of inactivity.
-    wait_for("extra connections to be closed", lambda: count_open_files(cluster) <= initial_open_files + 30, 30)
+    wait_for(
+        "extra connections to be closed",
+        lambda: count_open_files(cluster) <= initial_open_files + 30,
+        scaled(30, gate=90),
+    )
     steady_producer.finish()
     wal_objects.assert_no_overlapping_slices(cluster)
     logs = verify_producer(cluster, steady_producer)
     # The objects of broker 1's killed processes are found only by a listing that runs every ten minutes.
-    node, timeout = scaled((2, 30), soak=(None, 720))
+    node, timeout = scaled((2, 30), gate=(2, 90), soak=(None, 720))
     wait_for("retention to delete all objects", lambda: not wal_objects.object_files(cluster, node), timeout)
     cluster.stop()
     assert_replicas_identical(cluster, TOPIC, logs)

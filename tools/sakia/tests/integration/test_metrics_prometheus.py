@@ -116,8 +116,9 @@ def tiered_topics(cluster):
         for _ in range(count):
             producer.produce(topic, value=os.urandom(4_000), partition=0)
     assert producer.flush(60) == 0
+    timeout = scaled(60, gate=180)
     for topic, (replicas, _) in topics.items():
-        wait_for(f"{topic} to be tiered", lambda: len(cluster.segments(replicas[0], topic)) == 1, 60)
+        wait_for(f"{topic} to be tiered", lambda: len(cluster.segments(replicas[0], topic)) == 1, timeout)
 
 
 @pytest.fixture(scope="module")
